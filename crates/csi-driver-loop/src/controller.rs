@@ -24,7 +24,8 @@ use crate::open_pool::creation::NewImage;
 use crate::pool_set::ImageLocation;
 use crate::space::MAX_FILE_SIZE;
 
-/// The parameters of a StorageClass, and the PVC's name, which the provisioner adds to them.
+/// The parameters of a StorageClass, plus the namespace and name of the PVC, which the provisioner
+/// adds to each CreateVolume request.
 #[derive(Deserialize)]
 pub(crate) struct StorageClassParameters {
     #[serde(default)]
@@ -210,8 +211,9 @@ impl SnapshotList for Driver {
 }
 
 impl Driver {
-    /// Creates a volume, and keeps csi-volumes from cancelling the work or reporting it as stuck.
-    /// Copying or preallocating a large image can take a long time.
+    /// Creates a volume, empty or as a copy of `source`, and keeps the crate csi-volumes from
+    /// cancelling the creation or reporting it as stuck. Copying or preallocating a large image can
+    /// take a long time.
     async fn create_uninterrupted(
         &self,
         new: &NewLoopVolume,
@@ -298,7 +300,7 @@ fn source_id(source: &FoundImage) -> ImageSource {
     }
 }
 
-/// Returns `namespace/name`, or `None` if either part is unknown.
+/// Returns `namespace/name`, or `None` if the namespace or the name is `None`.
 fn namespaced_name(namespace: Option<&String>, name: Option<&String>) -> Option<String> {
     Some(format!("{}/{}", namespace?, name?))
 }

@@ -12,15 +12,17 @@ use tonic::{Code, Status};
 
 use crate::host_mounts::PinnedPath;
 
-/// The protofile with which `mkfs.xfs` creates a root directory that all users can write to.
+/// The content of the prototype file (`mkfs.xfs -p`) that gives a new XFS a root directory which
+/// all users can write to.
 const XFS_PROTOFILE: &str = "unused\n0 0\nd--777 0 0\n$\n";
 
 /// The `debugfs` commands that make the root directory of a new ext4 empty and writable for all
 /// users. PostgreSQL refuses a directory that contains `lost+found`.
 ///
-/// Without `lost+found`, `resize2fs` and `e2fsck` can leave fewer used inodes than the kernel
-/// expects when it zeroes the first inode table. The kernel then turns the filesystem read-only. In
-/// a new image that table needs no zeroing, so the commands give it the flag ITABLE_ZEROED.
+/// The two `set_bg` commands mark the first inode table as already zeroed (ITABLE_ZEROED), which is
+/// safe in a new image. Otherwise, the kernel zeroes that table and expects a minimum number of
+/// used inodes in it. Without `lost+found`, `resize2fs` and `e2fsck` can leave fewer, and the
+/// kernel then turns the filesystem read-only.
 const EXT4_ROOT_COMMANDS: &str =
     "set_inode_field / mode 040777\nrmdir lost+found\nset_bg 0 flags 4\nset_bg 0 checksum calc\n";
 

@@ -20,7 +20,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 struct HealthReporter {
     pools: PoolSet,
     readiness: ReadinessHandle,
-    /// The health that was last reported. The key is the name of a pool or the ID of a lost disk.
+    /// The last reported health of each pool, by pool name. A missing disk that no longer belongs
+    /// to any pool has its own entry, under the disk's ID.
     reported: Mutex<BTreeMap<String, PoolHealth>>,
 }
 
@@ -42,7 +43,8 @@ pub(crate) fn start(pools: PoolSet, plugin: &Plugin) -> impl Future<Output = Inf
 }
 
 impl HealthReporter {
-    /// Returns the current status of each pool by name. Each lost disk appears as a missing pool.
+    /// Returns the current status of each pool, by pool name. A missing disk that no longer belongs
+    /// to any pool gets its own entry, under the disk's ID and with the state `Missing`.
     fn statuses(&self) -> BTreeMap<String, PoolStatus> {
         let mut statuses = BTreeMap::new();
         for (name, health) in self.reported.lock().iter() {

@@ -41,7 +41,8 @@ pub(crate) struct HostArgs {
 pub(crate) struct HostMounts {
     /// The root directory of the mount namespace.
     root: PinnedPath,
-    /// Whether the namespace is the node's. If this is false, the driver uses its own mounts.
+    /// Whether the driver has access to the node's mount namespace. If this is false, the driver
+    /// sees only the mounts of its own container.
     pub(crate) sees_node_mounts: bool,
     /// The open `mountinfo` file of the mount namespace.
     mount_table: Mutex<File>,
@@ -56,22 +57,24 @@ pub(crate) struct DirLocation {
     pub(crate) path_on_disk: PathBuf,
     /// The ID of the filesystem, as `statvfs` reports it.
     pub(crate) filesystem_id: u64,
-    /// The directory and its parents, up to but excluding their mount point. Nothing is mounted on
-    /// these directories. The value is `None` if the driver cannot see the node's mounts.
+    /// The directory and each of its parents that is below the nearest mount point. For `/mnt/a/b`
+    /// with a disk at `/mnt`, these are `/mnt/a/b` and `/mnt/a`. The value is `None` if the driver
+    /// cannot see the node's mounts.
     pub(crate) dirs_below_mount_point: Option<Vec<PathBuf>>,
 }
 
-/// The location and the mount of a directory that may not exist yet.
+/// The filesystem and the mount that contain a directory, or that would contain the directory if it
+/// were created.
 pub(crate) struct ResolvedDir {
     pub(crate) location: DirLocation,
     pub(crate) mount: Mount,
     /// Whether the directory looks like the mount point of a disk that is not mounted yet. This is
     /// true if the directory, or its nearest existing parent, is empty and has nothing mounted.
     pub(crate) may_be_mount_point: bool,
-    /// The directory itself if it exists, and otherwise its nearest existing parent.
+    /// The requested directory if it exists, and otherwise its nearest existing parent.
     nearest_existing: PinnedPath,
-    /// The path from `nearest_existing` to the directory. The path is empty if the directory
-    /// exists.
+    /// The end of the directory's path that does not exist yet, such as `b/c` for `/a/b/c` if only
+    /// `/a` exists. The value is empty if the whole path exists.
     missing_part: PathBuf,
 }
 
@@ -98,7 +101,8 @@ impl HostArgs {
 }
 
 impl HostMounts {
-    /// Opens a directory on the node. The returned path keeps the directory's disk in use.
+    /// Opens a directory in the node's mount namespace. The returned value holds the directory
+    /// open, so a normal `umount` of its disk fails until the value is dropped.
     pub(crate) fn open_dir(&self, dir: &Path) -> io::Result<PinnedPath> {
         Ok(PinnedPath::new(self.open(dir, OFlags::DIRECTORY)?, dir))
     }
@@ -130,8 +134,8 @@ impl HostMounts {
         }
     }
 
-    /// Resolves a symlink with an absolute target in the node's root directory instead of the
-    /// container's. Returns any other path unchanged.
+    /// If `path` is a symlink with an absolute target, returns that target in the node's root
+    /// directory instead of the container's. Returns any other path unchanged.
     pub(crate) fn follow_symlink(&self, path: PinnedPath) -> PinnedPath {
         if self.sees_node_mounts
             && let Ok(target) = fs::read_link(&path)
@@ -175,9 +179,10 @@ impl HostMounts {
         })
     }
 
-    /// Returns a mount point at or above `dir` that `/etc/fstab` lists, but that has no disk now.
+    /// Returns a mount point at or above `dir` that `/etc/fstab` lists, but at which nothing is
+    /// mounted now.
     ///
-    /// Entries above the mount that currently contains the directory do not count.
+    /// The search goes upwards from `dir`, and stops at the first directory that has a mount.
     pub(crate) fn unmounted_fstab_entry(&self, dir: &Path) -> Option<PathBuf> {
         let fstab_file = self.open(Path::new("/etc/fstab"), OFlags::empty()).ok()?;
         let text = io::read_to_string(fstab_file).ok()?;
@@ -195,8 +200,9 @@ impl HostMounts {
         None
     }
 
-    /// Opens the mount namespace of the container runtime, which it finds in the node's `/proc`.
-    /// Falls back to the mount namespace of this process if no ancestor has another namespace.
+    /// Opens the mount namespace of the container runtime. `proc` is the path of the node's
+    /// `/proc`. Falls back to the mount namespace of this process if all its ancestor processes
+    /// share that namespace.
     fn of_container_runtime(proc: &Path) -> io::Result<Self> {
         if let Some(process_dir) = find_ancestor_with_other_mounts(proc)? {
             return Self::of_process(&process_dir, true);

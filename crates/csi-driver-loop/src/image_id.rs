@@ -9,7 +9,7 @@
 
 use tonic::Status;
 
-/// The name of the pool in `--data-dir`.
+/// The name of the pool whose directory the flag `--data-dir` sets.
 pub(crate) const DEFAULT_POOL: &str = "default";
 
 /// The maximum length of a disk ID, in bytes.
@@ -76,7 +76,8 @@ pub(crate) fn is_disk_id(text: &str) -> bool {
     text.len() <= MAX_DISK_ID_LENGTH && is_label(text)
 }
 
-/// Returns whether a volume or snapshot name is safe to use as the name of a visible file.
+/// Returns whether a volume or snapshot name is safe to use as a file name: at most 200 bytes,
+/// without a slash or NUL, and without a dot at the start.
 pub(crate) fn is_valid_image_name(name: &str) -> bool {
     !name.starts_with('.') && !name.contains(['/', '\0']) && name.len() <= 200
 }

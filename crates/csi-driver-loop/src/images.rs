@@ -47,14 +47,15 @@ use crate::host_mounts::{HostMounts, PinnedPath};
 use crate::image_id::{ImageId, is_valid_image_name};
 use crate::os_util::{is_absent, is_present};
 
-/// The number of bytes that each image size is a multiple of. A loop device would ignore an
-/// incomplete last sector.
+/// The unit of image sizes, in bytes: the size of each image is a multiple of this value. A loop
+/// device would ignore an incomplete last sector.
 pub(crate) const SIZE_UNIT: u64 = 4096;
 
 /// The size of the smallest volume, in bytes.
 pub(crate) const MIN_SIZE: u64 = 1 << 20;
 
-/// The maximum size of a metadata file, in bytes. A longer file counts as damaged.
+/// The maximum size in bytes of the JSON file that stores the metadata of an image. A longer file
+/// counts as damaged.
 const MAX_METADATA_SIZE: u64 = 64 << 10;
 
 /// The number of bytes that one `fallocate` call allocates on a disk that is nearly full.
@@ -95,8 +96,8 @@ pub(crate) struct Image {
     pub(crate) metadata: ImageMetadata,
 }
 
-/// The size, inode and metadata of an image file. Unlike [`Image`], an entry can also describe a
-/// damaged image.
+/// The size, inode and metadata of an image file. Unlike [`Image`], this type can also describe an
+/// image whose metadata file is missing or damaged.
 #[derive(Default, PartialEq)]
 pub(crate) struct ImageEntry {
     pub(crate) name: String,
@@ -135,13 +136,14 @@ struct MetadataFile {
     allocated: u64,
 }
 
-/// The state of an image in a disk record. The driver compares a copy of the image with this state
-/// to decide whether the copy is up to date.
+/// The state of an image, as the node saves it outside the image's disk. The driver compares a copy
+/// of the image with the saved state to decide whether the copy is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ImageState {
-    /// The image is not attached. The values are its size in bytes, and its modification time in
-    /// whole seconds, which is the precision that `tar` keeps.
+    /// The image is not attached to a loop device, so no pod can write to it. The values are its
+    /// size in bytes, and its modification time in whole seconds, which is the precision that `tar`
+    /// keeps.
     Idle(u64, i64),
     /// The volume is attached, so a pod may write to it at any time.
     Attached,
@@ -171,7 +173,8 @@ impl ImageKind {
         }
     }
 
-    /// Returns the key that names an image in disk records and messages, such as `volumes/pvc-1`.
+    /// Returns the text that identifies an image in messages and in the node's saved list of a
+    /// disk's images, such as `volumes/pvc-1`.
     pub(crate) fn record_key(self, name: &str) -> String {
         format!("{}/{name}", self.dir_name())
     }
@@ -250,10 +253,11 @@ impl ImageDir {
     }
 
     /// Returns whether an earlier driver version may have crashed while it was copying an image.
+    /// The sign of that crash is an image file without a metadata file, because those versions
+    /// created the metadata file last.
     ///
-    /// Earlier versions created the metadata file last, so the sign of a crash is an image file
-    /// without a metadata file. Call this before [`recover`](Self::recover), which removes the
-    /// sign.
+    /// `is_first_start` is true if only earlier versions have used the pool so far. Call this
+    /// function before [`recover`](Self::recover), which removes unfinished image files.
     pub(crate) fn has_unfinished_legacy_copy(&self, is_first_start: bool) -> Result<bool, Status> {
         let is_unfinished_copy = |file: &String| {
             if let Some(name) = file.strip_suffix(".img") {
@@ -296,7 +300,8 @@ impl ImageDir {
         Ok(())
     }
 
-    /// Cleans up each temporary file in the directory. A failure for one file is only logged.
+    /// Removes the temporary files that interrupted calls have left in the directory, or finishes
+    /// the work of those calls. A failure for one file is only logged.
     fn clean_up_temporary_files(&self) -> Result<(), Status> {
         let mut files = self.file_names()?;
         // In this order, an unfinished image is removed before its metadata file. After another
@@ -315,7 +320,9 @@ impl ImageDir {
         Ok(())
     }
 
-    /// Finishes the creation or deletion that has left a temporary file, or removes that file.
+    /// Handles one temporary file of an interrupted call. If the call had already renamed the image
+    /// file, the function finishes the creation or deletion of the image. Otherwise, it removes the
+    /// temporary file.
     fn clean_up_temporary_file(&self, name: &str, extension: &str) -> Result<(), Status> {
         let image = self.file_path(name, "img");
         let json = self.file_path(name, "json");
@@ -457,10 +464,11 @@ impl ImageDir {
             .ok_or_else(|| Status::internal(format!("another process has deleted {name}")))
     }
 
-    /// Creates a small, empty filesystem in a temporary image, calls `use_sample` with that image,
-    /// and removes the image again.
+    /// Creates a temporary image with a small, empty filesystem, calls `use_sample` with the path
+    /// of that image, and removes the image again. The driver uses this to test mount options.
     ///
-    /// The sample uses the temporary files of the image `name`, which is about to be created.
+    /// `name` is the volume that is about to be created. The temporary image borrows the temporary
+    /// file names of that volume.
     pub(crate) fn with_sample_filesystem<T>(
         &self,
         name: &str,
@@ -490,8 +498,8 @@ impl ImageDir {
         self.sync()
     }
 
-    /// Stores the size of a complete image in its metadata file, if the image has grown or an
-    /// earlier version has stored no size.
+    /// Stores the current size of an image in its metadata file, if the stored size is smaller or
+    /// missing. With the stored size, the driver can later detect a truncated image.
     ///
     /// A failure is only logged, because pods must also start on a full or read-only disk. The
     /// driver retries when it next attaches the volume.
@@ -611,7 +619,9 @@ impl ImageDir {
 }
 
 impl ImageEntry {
-    /// Returns the state of this image for a disk record, assuming that the image is not attached.
+    /// Returns the state that the node saves for this image if the image is not attached to a loop
+    /// device: `Idle` with its size and modification time, or `Incomplete` if the image is damaged
+    /// or truncated.
     pub(crate) fn detached_state(&self) -> ImageState {
         let Some(metadata) = &self.metadata else { return ImageState::Incomplete };
         if metadata.min_size.is_some_and(|min_size| self.size < min_size) {
@@ -622,7 +632,8 @@ impl ImageEntry {
 }
 
 impl Image {
-    /// Enlarges the image file. An attached loop device keeps its old size until it is updated.
+    /// Enlarges the image file to `size` bytes. The function does not resize a loop device that is
+    /// attached to the file.
     pub(crate) fn grow(&mut self, size: u64) -> Result<(), Status> {
         let file = self.open_for_writing()?;
         if let Err(error) = extend_file(&file, size, self.metadata.thin) {
@@ -636,17 +647,19 @@ impl Image {
         Ok(())
     }
 
-    /// Extends an image file that ends in the middle of a sector to the size that the driver
-    /// reports.
+    /// Extends the image file to `self.size` bytes, which is its length rounded up to whole
+    /// sectors. A loop device would ignore an incomplete last sector.
     pub(crate) fn fill_last_sector(&self) -> Result<(), Status> {
         let file = self.open_for_writing()?;
         extend_file(&file, self.size, true).at(self.path.display_path())
     }
 
-    /// Allocates disk space for the holes of a thick image, and fills the last sector of any image.
+    /// Allocates disk space for the holes of a thick (preallocated) image. Holes come from discards
+    /// and from restored backups. The function also rounds the length of any image up to whole
+    /// sectors.
     ///
-    /// Holes come from discards and from restored backups. If the holes need more than `available`
-    /// bytes, the function allocates nothing and fails, so that the space stays free for the node.
+    /// If the holes need more than `available` bytes, the function allocates nothing and fails, so
+    /// that the space stays free for the node.
     pub(crate) fn reallocate_holes(&self, available: u64) -> Result<(), Status> {
         let needs_space = !self.metadata.thin && self.hole_bytes > 0;
         let fits = self.hole_bytes <= available;

@@ -65,7 +65,7 @@ enum OutputFormat {
     Json,
 }
 
-/// One volume or snapshot in the output of `list`.
+/// One volume or snapshot in the output of the command `csi-driver-loop list`.
 #[derive(Serialize)]
 struct ImageRow {
     id: String,
@@ -84,7 +84,8 @@ struct ImageRow {
     thin: bool,
     /// Whether the volume was created for ReadWriteOncePod.
     single_pod: bool,
-    /// The mount options of the volume's StorageClass, or `None` if the image does not record them.
+    /// The mount options of the volume's StorageClass, or `None` if the image's metadata file does
+    /// not have them.
     mount_options: Option<Vec<String>>,
     /// The creation time of the image in seconds since 1970, or `None` if the image is damaged.
     created: Option<u64>,
@@ -95,9 +96,9 @@ struct ImageRow {
     known: Option<bool>,
     /// The name of the image's PV or VolumeSnapshotContent.
     object: Option<String>,
-    /// The PVC or VolumeSnapshot that is bound to the image's PV or VolumeSnapshotContent. If the
-    /// cluster has no such object, this is the PVC or VolumeSnapshot that the image was created
-    /// for.
+    /// The PVC or VolumeSnapshot that uses the image, as `namespace/name`. If the cluster has no PV
+    /// or VolumeSnapshotContent for the image, the value comes from the image's metadata file,
+    /// which says for which PVC or VolumeSnapshot the image was created.
     #[serde(rename = "claim")]
     pvc_or_snapshot: Option<String>,
     /// The ID in the image's PV or VolumeSnapshotContent, if it differs from the image's current
@@ -105,19 +106,21 @@ struct ImageRow {
     known_as: Option<String>,
 }
 
-/// A disk that has images according to the node's records, but that no pool can use.
+/// A disk that had images when the node last used it, but that no pool can use now, for example
+/// because the disk is not mounted.
 #[derive(Serialize)]
 struct MissingDisk {
     id: String,
     pool: String,
     dir: PathBuf,
     reason: String,
-    /// The IDs of the images on the disk, or `None` if an earlier driver version has recorded the
-    /// disk without its images.
+    /// The CSI IDs of the images on the missing disk, or `None` if the disk was last used by an old
+    /// driver version, which saved no list of images.
     images: Option<Vec<String>>,
 }
 
-/// The complete output of `list`: the images of a node, its missing disks, and all errors.
+/// The complete output of the command `csi-driver-loop list`: the images of a node, its missing
+/// disks, and all errors.
 #[derive(Default, Serialize)]
 struct Listing {
     images: Vec<ImageRow>,
@@ -128,16 +131,19 @@ struct Listing {
     unreadable_pools: Vec<String>,
 }
 
-/// The result of reading the directory of one pool for `list`.
+/// The result of reading the directory of one pool for the command `csi-driver-loop list`.
 enum PoolContents {
     /// The pool is usable, and has these images.
     Images { disk_id: Option<String>, rows: Vec<ImageRow> },
     /// This node does not have the pool.
     Absent { reason: String },
-    /// The pool cannot be read, or the driver would refuse its disk.
+    /// The pool cannot be read, or the driver would not use it because its disk is missing or is an
+    /// outdated copy.
     Refused {
         reason: String,
-        /// Whether the pool's directory, or a disk that the node has no record of, may have images.
+        /// Whether the unusable pool may have images that the output does not show. This is true if
+        /// the pool's directory has images or cannot be read, or if `/etc/fstab` lists an unmounted
+        /// disk for the pool that the node has never seen.
         may_have_images: bool,
     },
 }
@@ -199,7 +205,8 @@ impl ListCommand {
 impl Listing {
     /// Reads the images in the given pools.
     ///
-    /// If `lists_all_pools` is true, the result also has the recorded disks that no pool can use.
+    /// If `lists_all_pools` is true, the result also lists the missing disks: disks that had images
+    /// when the node last used them, but that no pool can use now.
     fn read(
         inspector: &DiskInspector,
         node: String,
@@ -269,10 +276,11 @@ impl MissingDisk {
     }
 }
 
-/// Returns the CSI IDs that the images on a recorded disk may have.
+/// Returns the possible CSI IDs of the images on a disk, based on the node's saved list of that
+/// disk's images.
 ///
-/// A record does not say which images have the disk ID in their CSI ID. If the disk has both forms
-/// of ID, the result has both forms for each image.
+/// An ID has the form `NODE/DISK_ID/NAME` or `NODE/NAME`, and the saved list does not say which
+/// image has which form. If the disk may have both forms, the result has two IDs for each image.
 fn possible_image_ids(disk: &KnownDisk, node: &str) -> Vec<String> {
     let mut ids = Vec::new();
     for (key, _) in disk.record.all_images() {
@@ -288,7 +296,9 @@ fn possible_image_ids(disk: &KnownDisk, node: &str) -> Vec<String> {
 }
 
 impl PoolContents {
-    /// Reads the images in a pool's directory, unless the driver would refuse the directory.
+    /// Reads the images in a pool's directory. If the driver would not use the directory, for
+    /// example because its disk is missing or is an outdated copy, the result has the reason
+    /// instead.
     fn read(
         host: &Arc<HostMounts>,
         observed: DiskObservation,
@@ -329,8 +339,8 @@ impl ImageName {
     }
 }
 
-/// Returns one output row for each image in a directory. The rows have no data from the cluster
-/// yet.
+/// Returns one row of the `list` command's output for each image in a directory. The fields that
+/// come from Kubernetes objects are not filled in yet.
 fn read_rows(
     images: &ImageDir,
     kind: ImageKind,
@@ -370,8 +380,8 @@ fn read_rows(
     Ok(rows)
 }
 
-/// Reads the PVs and VolumeSnapshotContents of the cluster, and adds the matching object to each
-/// row.
+/// Reads the PVs and VolumeSnapshotContents of the cluster. Adds to each image in `rows` the name
+/// of its PV or VolumeSnapshotContent, and of the bound PVC or VolumeSnapshot.
 async fn add_cluster_objects(
     kubeconfig: Option<&Path>,
     rows: &mut [ImageRow],

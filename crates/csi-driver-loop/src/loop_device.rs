@@ -55,9 +55,10 @@ struct FileId {
     inode: u64,
 }
 
-/// One use of a loop device, from attaching a file until detaching that file.
+/// Identifies one period in which a file is attached to a loop device.
 ///
-/// Unlike a device number, an attachment never refers to the next file that gets the same device.
+/// The kernel reuses device numbers. Unlike a device number, this value never refers to the next
+/// file that is attached to the same device.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Attachment {
     pub(crate) device: LoopDevice,
@@ -123,11 +124,12 @@ impl AttachedDevices {
         Ok(None)
     }
 
-    /// Returns the loop devices of a volume by its name, without accessing the image file, whose
-    /// disk may be gone.
+    /// Returns the loop devices whose backing file is named `VOLUME.img`. The function does not
+    /// access the file, whose disk may be gone.
     ///
-    /// Other programs may use files with the same name. So a device counts only if the volume's
-    /// name contains the UID of a PVC, or if this process has attached or found the device before.
+    /// Other programs may use files with the same name. So a device is returned only if the
+    /// volume's name is unique (`pvc-UID`), or if this process has seen the device attached to one
+    /// of its images before.
     pub(crate) fn find_by_volume_name(&self, volume: &str) -> impl Iterator<Item = Attachment> {
         let is_unique_name = volume.starts_with("pvc-") && volume.len() == "pvc-".len() + 36;
         let attachments = self.with_file_name(format!("{volume}.img").into_bytes());
@@ -142,7 +144,8 @@ impl AttachedDevices {
 }
 
 impl Attachment {
-    /// Returns the current attachment of an image file, or `None` if the file is not attached.
+    /// Returns the loop device that an image file is attached to now, or `None` if the file is not
+    /// attached.
     pub(crate) fn for_image(image: &PinnedPath) -> Result<Option<Self>, Status> {
         match last_known_attachment(image)? {
             Some(attachment) if attachment.is_current() => Ok(Some(attachment)),
@@ -150,7 +153,8 @@ impl Attachment {
         }
     }
 
-    /// Returns whether the loop device is still attached, and has not been reused since.
+    /// Returns whether the loop device still has the same file attached as when this value was
+    /// created.
     pub(crate) fn is_current(self) -> bool {
         self.device.attachment() == Some(self)
     }
@@ -169,13 +173,15 @@ impl Attachment {
         Ok(())
     }
 
-    /// Returns whether the loop device is read-only and unknown to this process. An operator may
-    /// have attached such a device to inspect a backup of an image.
+    /// Returns whether the loop device is read-only, and this process has never seen it attached to
+    /// one of the driver's images. An operator may have created the device to inspect a backup of
+    /// an image.
     pub(crate) fn is_unrelated_read_only(self) -> bool {
         self.device.is_read_only() && !self.is_known()
     }
 
-    /// Returns whether this process has attached this device, or has found it for an image.
+    /// Returns whether this process has attached one of the driver's images to this loop device, or
+    /// has found one of these images attached to it.
     fn is_known(self) -> bool {
         KNOWN_ATTACHMENTS.lock().values().any(|known| *known == self)
     }
@@ -193,10 +199,11 @@ impl LoopDevice {
         Ok(Attachment::for_image(image)?.map(|attachment| attachment.device))
     }
 
-    /// Attaches an image to a loop device, and returns the device and an open file for the device.
+    /// Attaches an image to a loop device, and returns the device and an open handle to
+    /// `/dev/loopN`. The kernel does not detach the device automatically while that handle is open.
     ///
     /// If the image is already attached, the function reuses its device, because two devices would
-    /// have two page caches. The kernel does not detach an autoclear device while the file is open.
+    /// have two page caches.
     pub(crate) fn attach(
         image: &PinnedPath,
         mut settings: LoopSettings,
@@ -256,7 +263,8 @@ impl LoopDevice {
     }
 
     /// Detaches an image from its loop device, and waits briefly until the kernel has finished.
-    /// Returns the device that the image last had, if that device is known.
+    /// Returns the device that the image was last attached to, or `None` if this process knows of
+    /// no device for the image.
     pub(crate) fn release(image: &PinnedPath) -> Result<Option<Self>, Status> {
         let last_device = last_known_attachment(image)?.map(|attachment| attachment.device);
         let Some(device) = Self::for_image(image)? else { return Ok(last_device) };
@@ -281,8 +289,9 @@ impl LoopDevice {
         run(Command::new("losetup").arg("--set-capacity").arg(self.path())).map(drop)
     }
 
-    /// Returns whether the kernel detaches the loop device after its last use. The driver sets this
-    /// flag for every filesystem volume. The result is also true for a free device.
+    /// Returns whether the loop device has the autoclear flag, with which the kernel detaches the
+    /// device after its last use. The driver sets this flag for every filesystem volume. The result
+    /// is also true if no file is attached to the device.
     pub(crate) fn is_autoclear(self) -> bool {
         self.read_sysfs("loop/autoclear").is_none_or(|flag| flag == "1")
     }
@@ -316,7 +325,8 @@ impl LoopDevice {
         Some(Self { number })
     }
 
-    /// Returns the current attachment of the loop device, or `None` if the device is free.
+    /// Returns a value that identifies the current use of this loop device, or `None` if no file is
+    /// attached to the device.
     fn attachment(self) -> Option<Attachment> {
         let sysfs_inode = fs::metadata(self.sysfs_path("loop")).ok()?.ino();
         Some(Attachment { device: self, sysfs_inode })
@@ -367,7 +377,8 @@ pub(crate) fn create_device_files() {
     }
 }
 
-/// Returns the cached attachment of an image file. The device may have been detached since.
+/// Returns the loop device that this process last saw an image file attached to. The value comes
+/// from a cache, so the device may have been detached since.
 fn last_known_attachment(image: &PinnedPath) -> Result<Option<Attachment>, Status> {
     let Some(file_id) = read_file_id(image)? else { return Ok(None) };
     Ok(KNOWN_ATTACHMENTS.lock().get(&file_id).copied())

@@ -1,6 +1,10 @@
 //! A CSI driver for local storage. Each volume is an image file on the node's disk, attached to a
 //! loop device.
 //!
+//! An *image* is the file of one volume or snapshot. A *thick* volume has all its disk space
+//! allocated in advance, and a *thin* volume allocates space when data is written. A *reflink* is a
+//! copy that shares disk blocks with its source.
+//!
 //! # How the modules relate
 //!
 //! A *pool* is a named directory for images, usually on a disk of its own. A CSI call passes
@@ -136,9 +140,9 @@ async fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Converts the result of a command to an exit code, and prints the error if there is one.
+/// Converts the result of a CLI subcommand to an exit code, and prints the error if there is one.
 ///
-/// The output has no backtrace, because most errors of commands are expected refusals.
+/// The output has no backtrace, because most errors are messages for the operator and not bugs.
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -17,8 +17,8 @@ use crate::space::Reservation;
 /// Tests mount options by mounting a small sample filesystem with these options.
 #[derive(Clone, Default)]
 pub(crate) struct MountOptionTester {
-    /// The mount options that have passed the test. With this cache, only the first PVC of a
-    /// StorageClass waits for a test mount.
+    /// The combinations of filesystem and mount options for which a test mount has succeeded. With
+    /// this cache, only the first PVC of a StorageClass waits for a test mount.
     passed: Arc<Mutex<HashSet<MountConfig>>>,
 }
 
@@ -30,7 +30,8 @@ struct MountConfig {
 }
 
 impl MountOptionTester {
-    /// Fails if a new volume could not be mounted with the options of one of its capabilities.
+    /// Tests the mount options in the `capabilities` of a CreateVolume request by mounting a small
+    /// temporary filesystem. Fails if the new volume could not be mounted with these options.
     pub(crate) fn check(
         &self,
         volumes: &ImageDir,
@@ -73,7 +74,8 @@ impl MountOptionTester {
     }
 }
 
-/// Reserves space for a sample filesystem, creates the sample, and tries to mount it.
+/// Tests mount options: reserves disk space, creates a small temporary filesystem, and tries to
+/// mount it with the options in `config`.
 ///
 /// The outer result says whether the test could run. The inner result says whether the mount
 /// options work.

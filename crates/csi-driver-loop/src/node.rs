@@ -106,14 +106,15 @@ impl Storage for Driver {
 }
 
 impl Driver {
-    /// Finds a volume by its ID, and fails unless its image exists and is complete.
+    /// Finds a volume by its CSI ID. Fails if the image does not exist, is damaged or truncated, or
+    /// is being written by another process.
     fn complete_volume(&self, id: &str) -> Result<FoundImage, Status> {
         self.pools.find(ImageKind::Volume, id)?.ok_or_else(|| not_found(id))?.ensure_complete()
     }
 }
 
-/// Turns a raw block volume into a filesystem volume, or turns such a volume back into a raw block
-/// volume. Backup tools fill a raw block volume, and then use it as a filesystem.
+/// Switches a volume that was created as a raw block volume between raw block access and filesystem
+/// access. Backup tools need this: they fill a raw block volume, and then mount it as a filesystem.
 fn change_access_type(pool: &OpenPool, image: &mut Image) -> Result<(), Status> {
     let refuse = |reason| Err(Status::failed_precondition(format!("{} {reason}", image.id)));
     if image.metadata.fs.is_some() && !image.metadata.was_raw {
@@ -142,10 +143,11 @@ fn grow_image_and_device(pool: &OpenPool, mut image: Image, size: u64) -> Result
     }
 }
 
-/// Returns the name of an image file, which csi-node uses as the serial number of its loop device.
+/// Returns the name of an image file. The crate csi-node uses this name as the serial number of the
+/// image's loop device.
 ///
-/// csi-node checks the serial number, because the kernel may give the device to another image
-/// before csi-node uses the device.
+/// csi-node checks the serial number before it uses the device, because the kernel may have given
+/// the device to another image in the meantime.
 fn disk_serial(image: &PinnedPath) -> Result<String, Status> {
     Ok(backing_file_name(image)?.to_string_lossy().into_owned())
 }

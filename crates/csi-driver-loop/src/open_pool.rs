@@ -1,5 +1,10 @@
 //! Creates, copies, attaches and deletes the images of a pool that has the right disk.
 //!
+//! A *disk record* is the description of a disk that the node saves next to the driver's socket,
+//! including the list of the disk's images. The *generation* is a change counter on the disk, which
+//! is lower in an outdated copy. The *index* is the pool's in-memory list of images. To *commit* is
+//! to save the state of the images to the generation and the disk record.
+//!
 //! An [`OpenPool`] passes through these states:
 //!
 //! 1. **Opening.** The pool's thread has locked the directory, and `disk_check` has accepted the
@@ -75,11 +80,13 @@ pub(crate) struct PoolContext {
     pub(crate) host: Arc<HostMounts>,
     pub(crate) records: RecordStore,
     pub(crate) ledgers: Ledgers,
-    /// The percentage of the kubelet's filesystem that volumes must leave free.
+    /// The percentage of a filesystem that volumes must leave free if the kubelet stores its own
+    /// data on the same filesystem.
     pub(crate) keep_free: u8,
 }
 
-/// A pool whose directory has the right disk, is locked, and is ready for CSI calls.
+/// A pool that is ready for CSI calls: the driver has checked that the expected disk is mounted,
+/// and has locked the pool's directory against other driver processes.
 ///
 /// Each call holds an `Arc` of this value while it works, and so keeps the directory locked.
 pub(crate) struct OpenPool {
@@ -92,7 +99,8 @@ pub(crate) struct OpenPool {
     freezer: Freezer,
     thick_volumes: ThickVolumes,
     probe: Mutex<DiskProbe>,
-    /// The state of the file `spare-space`. The mutex is held while that file is created or removed.
+    /// The state of the file `spare-space`, which holds back disk space that an operator can free
+    /// when the disk is full. The mutex is held while that file is created or removed.
     spare_file: Mutex<SpareFileState>,
     /// The open directory, which holds the lock that keeps other drivers out of the pool.
     _lock: File,
@@ -106,7 +114,8 @@ pub(crate) struct FoundImage {
 }
 
 impl FoundImage {
-    /// Fails if another process is writing the image, or if the image file is too short.
+    /// Returns this image if its data is safe to use. Fails if another process is writing the
+    /// image, or if the image file is shorter than its last known size.
     ///
     /// Every call that reads or changes the image's data runs this check first.
     pub(crate) fn ensure_complete(self) -> Result<Self, Status> {
@@ -141,9 +150,11 @@ impl FoundImage {
 }
 
 impl OpenPool {
-    /// Opens a pool whose disk has been accepted, and cleans up after a crash of the driver.
+    /// Prepares a pool for CSI calls, and cleans up after a crash of the driver. The pool's disk
+    /// must already have passed the checks for a missing disk and an outdated copy.
     ///
-    /// `lock` is the directory `dir`, opened and locked before `observed` was read.
+    /// `lock` is an open handle that holds the file lock on `dir`. The lock must have been taken
+    /// before `observed` was read from the directory.
     pub(crate) fn open(
         context: &Arc<PoolContext>,
         dir: PinnedPath,
@@ -199,10 +210,12 @@ impl OpenPool {
         self.index.images(kind)
     }
 
-    /// Does the periodic work of the pool's thread: probes the disk, updates the index, fills the
-    /// holes of thick volumes, and commits changes.
+    /// Does the periodic maintenance of a pool: checks that the disk responds, rereads changed
+    /// images, and saves their state on the node. If `is_up` is true, which means that the disk is
+    /// writable, the function also allocates the holes of thick volumes again.
     ///
-    /// An idle disk is accessed only through the kernel's cache, so that it can spin down.
+    /// A disk that no pod uses is accessed only through the kernel's cache, so that it can spin
+    /// down.
     pub(crate) fn maintain(&self, is_up: bool) -> Result<(), Status> {
         self.probe.lock().check(&self.dir, self.index.has_attached())?;
         let has_writes = self.index.update()?;
@@ -215,8 +228,8 @@ impl OpenPool {
         self.checkpoint(has_writes)
     }
 
-    /// Returns whether the pool's disk accepts writes. A writable disk without an ID also gets an
-    /// ID.
+    /// Returns whether the pool's disk accepts writes. If the disk is writable but has no disk ID
+    /// yet, the function also creates the file `disk-id`.
     ///
     /// The check opens a file for writing but writes nothing, so that an idle disk can spin down.
     /// The mount's flags are not enough: after an error, newer kernels refuse writes without
@@ -237,8 +250,8 @@ impl OpenPool {
         }
     }
 
-    /// Enlarges the image of a volume. An attached loop device keeps its old size until it is
-    /// updated.
+    /// Enlarges the image file of a volume to `size` bytes. The function does not resize a loop
+    /// device that is attached to the file.
     pub(crate) fn grow(&self, image: &mut Image, size: u64) -> Result<(), Status> {
         check_thin_size(size, image.metadata.thin)?;
         let additional_bytes = if image.metadata.thin { 0 } else { size - image.size };
@@ -264,8 +277,8 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Removes an image from the pool's index and from the node's disk record, because the image
-    /// was deleted or is now in another pool.
+    /// Removes an image from the pool's list of images, both in memory and in the copy that the
+    /// node saves. Call this after the image was deleted or moved to another pool.
     pub(crate) fn forget_image(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
         self.index.remove(kind, name);
         self.commit()

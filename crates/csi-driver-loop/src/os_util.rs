@@ -54,13 +54,13 @@ pub(crate) fn read_direct(path: &Path) -> rustix::io::Result<usize> {
 
 /// Makes a path absolute, or returns the path unchanged if that fails.
 ///
-/// Disk records need absolute paths, because commands in another working directory read them too.
+/// The paths that the driver saves must be absolute, because CLI commands with another working
+/// directory read them too.
 pub(crate) fn to_absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// Returns whether a file certainly exists. After an I/O error, a file is neither present nor
-/// absent.
+/// Returns whether a file certainly exists. Returns false after an I/O error.
 pub(crate) fn is_present(path: &Path) -> bool {
     path.try_exists().is_ok_and(|exists| exists)
 }

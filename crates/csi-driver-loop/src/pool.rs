@@ -1,5 +1,8 @@
 //! Tracks the state of one configured pool, whether or not its disk is usable.
 //!
+//! A pool is *open* while CSI calls can use it, and *closed* otherwise. A *poll* is one periodic
+//! check of the pool's disk.
+//!
 //! Each pool has a thread that polls its disk (see `watcher.rs`). All other code reads the result
 //! of the last poll. So Probe, storage health and the metrics agree, and none of them waits for a
 //! disk that hangs.
@@ -55,15 +58,17 @@ pub(crate) enum PoolState {
     Missing,
     /// The pool's directory has a copy of the disk, and that copy is or may be outdated.
     Stale,
-    /// The pool's disk returns errors, or has the same disk ID as the disk of another pool.
+    /// The pool cannot be used because its disk returns errors, or has the same disk ID as the disk
+    /// of another pool.
     Failed,
     /// The pool's disk has not responded within the timeout.
     Hanging,
     /// Another driver process has locked the pool's directory.
     Busy,
-    /// The pool's thread is checking the disk and opening the pool.
+    /// The driver is still checking the pool's disk and preparing the pool for use.
     Starting,
-    /// This node has never had the pool. That is not a fault.
+    /// The pool is configured, but this node has never had a disk for it. That is not a fault,
+    /// because a pool may exist on only some nodes.
     Absent,
 }
 
@@ -73,25 +78,27 @@ pub(crate) struct PoolHealth {
     pub(crate) state: PoolState,
     /// The message that explains the pool's state. The message is empty if the pool is ready.
     pub(crate) reason: String,
-    /// The ID of the disk in the pool's directory, if the pool refuses to use that disk.
+    /// The ID of the disk in the pool's directory if the driver has rejected that disk, for example
+    /// as an outdated copy. Otherwise `None`.
     pub(crate) refused_disk: Option<String>,
 }
 
-/// The result of the last poll of a pool's disk.
+/// The result of the last periodic check of a pool's disk: the pool's health, free space and usage.
 #[derive(Clone)]
 pub(crate) struct PoolStatus {
     pub(crate) health: PoolHealth,
-    /// The handle through which calls use the pool, or `None` while the pool is closed.
+    /// The handle through which CSI calls use the pool, or `None` while the pool is not usable.
     pub(crate) open_pool: Option<Arc<OpenPool>>,
     pub(crate) free_space: Option<FreeSpace>,
     pub(crate) usage: Option<Arc<PoolUsage>>,
-    /// The time by which the disk must respond to the running poll, or `None` between polls. After
-    /// this time, the pool counts as hanging.
+    /// The time by which the disk must respond to the periodic check that is running now, or `None`
+    /// if no check is running. After this time, the pool counts as hanging.
     deadline: Option<Instant>,
 }
 
 impl PoolState {
-    /// The value of the metric label `state` for each pool state. An absent pool has no metrics.
+    /// The value of the metric label `state` for each pool state. `Absent` is not listed, because a
+    /// node exports no metrics for a pool that it does not have.
     pub(crate) const METRIC_LABELS: [(Self, &str); 9] = [
         (Self::Ready, "ready"),
         (Self::Full, "full"),
@@ -104,8 +111,8 @@ impl PoolState {
         (Self::Starting, "starting"),
     ];
 
-    /// Returns whether pods can write to the volumes of a pool in this state. On a full disk, thick
-    /// volumes still have their space.
+    /// Returns whether pods can write to the volumes of a pool in this state. This includes `Full`,
+    /// because preallocated volumes stay writable on a full disk.
     pub(crate) fn is_up(self) -> bool {
         matches!(self, Self::Ready | Self::Full)
     }
@@ -117,8 +124,9 @@ impl PoolState {
 }
 
 impl PoolHealth {
-    /// Returns the health of a pool that must refuse the observed contents of its directory, or
-    /// `None` if the pool may use the directory.
+    /// Checks whether a pool may use the current contents of its directory. Returns `None` if it
+    /// may. Otherwise, returns the pool's state and the reason, such as a missing disk or an
+    /// outdated copy.
     pub(crate) fn if_refused(observed: &DiskObservation) -> Option<Self> {
         let health = match decide(observed) {
             DiskVerdict::Accepted | DiskVerdict::Cloned => return None,
@@ -146,7 +154,8 @@ impl From<Status> for PoolHealth {
 }
 
 impl PoolStatus {
-    /// Returns the status of a pool that is not open, and so has no free space or usage to report.
+    /// Returns the status of a pool that is not usable, and so has no free space or usage to
+    /// report.
     pub(crate) fn closed(health: PoolHealth) -> Self {
         Self { health, open_pool: None, free_space: None, usage: None, deadline: None }
     }
@@ -174,8 +183,8 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Returns the result of the last poll, or the state `Hanging` if the running poll is overdue.
-    /// The function does no I/O.
+    /// Returns the result of the last periodic check of the pool's disk, or the state `Hanging` if
+    /// the check that is running now has exceeded its timeout. The function does no I/O.
     pub(crate) fn status(&self) -> PoolStatus {
         let status = self.status.lock();
         if status.deadline.is_some_and(|deadline| deadline < Instant::now()) {
@@ -189,13 +198,15 @@ impl Pool {
         self.status().health
     }
 
-    /// Returns the open pool, or a message that explains why the pool is closed.
+    /// Returns the handle through which CSI calls use the pool, or a message that explains why the
+    /// pool is not usable now.
     pub(crate) fn open_pool(&self) -> Result<Arc<OpenPool>, String> {
         let PoolStatus { open_pool, health, .. } = self.status();
         open_pool.ok_or_else(|| self.describe(&health))
     }
 
-    /// Returns the open pool if it accepts new images, or a message that explains why it does not.
+    /// Returns the handle through which CSI calls use the pool, if the pool is usable and its disk
+    /// is writable. Otherwise, the error is a message that explains the pool's state.
     pub(crate) fn writable_pool(&self) -> Result<Arc<OpenPool>, String> {
         let PoolStatus { open_pool, health, .. } = self.status();
         match open_pool {

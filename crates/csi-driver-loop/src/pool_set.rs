@@ -1,6 +1,10 @@
 //! Holds all pools of the node, finds the pool that has an image, and chooses the pool for a new
 //! image.
 //!
+//! A pool is *open* while CSI calls can use it, and *closed* otherwise. A *disk record* is the
+//! description of a disk that the node saves next to the driver's socket, including the list of the
+//! disk's images. A disk is *absent* if it has a record, but no open pool uses it.
+//!
 //! The ID of an image says which disk should have the image. But operators rename pools and move
 //! files, so a search also checks the other pools, and the node's records of disks that are absent.
 //! A search has one of three results:
@@ -39,8 +43,8 @@ use crate::pool::coordinator::PoolCoordinator;
 use crate::pool::{Pool, PoolHealth, PoolState};
 use crate::pool_setting::PoolSetting;
 
-/// How long a call waits for a pool that is not expected to have the requested image. The disk of
-/// that pool may have just begun to hang.
+/// How long a CSI call waits when it searches for an image in another pool than the one that the
+/// image's ID points to. The timeout keeps a hanging disk from blocking the volumes of other pools.
 const OTHER_POOL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// All pools of the node. Clones of this value share the same pools.
@@ -61,10 +65,10 @@ pub(crate) struct ImageLocation<'a> {
 
 /// The result of looking up an image name in one pool.
 enum PoolLookup {
-    /// The pool has the image, and both of its files are readable.
+    /// The pool has the image, and both the image file and its metadata file are readable.
     Complete(Box<Image>),
-    /// The pool has the image, but one of its files is missing or damaged. The value is the error
-    /// for calls that need a complete image.
+    /// The pool has the image, but the image file or its metadata file is missing or damaged. The
+    /// value is the error for CSI calls that need an intact image.
     Damaged(Status),
     NotFound,
     /// The pool has failed, hangs, or has just lost its disk.
@@ -105,7 +109,7 @@ impl PoolSet {
         self.pools.len() == 1
     }
 
-    /// Returns the pools that are open now, including full and read-only pools.
+    /// Returns the pools that CSI calls can use now, including full and read-only pools.
     pub(crate) fn open_pools(&self) -> impl Iterator<Item = Arc<OpenPool>> {
         self.all().filter_map(|pool| pool.open_pool().ok())
     }
@@ -126,16 +130,19 @@ impl PoolSet {
         pool.writable_pool()
     }
 
-    /// Waits until all pools on a newly mounted disk are open, so that the disk's free space
-    /// accounts for the volumes of all these pools.
+    /// Waits briefly until all pools on a newly mounted disk are ready for use. Before that, the
+    /// driver does not know how much of the disk's free space the volumes of these pools still
+    /// need.
     pub(crate) fn wait_for_ledgers(&self) {
         self.coordinator.wait_for_requested_polls();
     }
 
-    /// Returns whether a closed pool may contain images whose names the node does not know.
+    /// Returns whether a pool that is not usable now may contain images whose names the driver does
+    /// not know.
     ///
-    /// That is the case if the pool is about to be opened, or if an earlier driver version has
-    /// recorded the pool's disk without image names.
+    /// This is true while the pool is starting or another driver process has locked it. It is also
+    /// true if the pool's disk is missing and was last used by an old driver version, which saved
+    /// no list of images.
     pub(crate) fn may_have_unlisted_images(&self, pool_name: &str) -> bool {
         let is_opening = self.all().any(|pool| {
             pool.name == pool_name
@@ -153,7 +160,8 @@ impl PoolSet {
     /// Returns the CSI ID of the volume or snapshot with the given name, or `None` if no pool has
     /// it.
     ///
-    /// Fails if the image is damaged or missing, or if an absent disk has an image with this name.
+    /// Fails if the image's files are damaged or were removed, or if the node remembers an image
+    /// with this name on a disk that is not available now.
     pub(crate) fn id_for_name(
         &self,
         kind: ImageKind,
@@ -189,7 +197,8 @@ impl PoolSet {
         }
     }
 
-    /// Finds a volume or snapshot by its CSI ID, and fails unless the image exists and is complete.
+    /// Finds a volume or snapshot by its CSI ID. Fails if the image does not exist, is damaged or
+    /// truncated, or is being written by another process.
     pub(crate) fn get_complete(&self, kind: ImageKind, id: &str) -> Result<FoundImage, Status> {
         let found = self.find(kind, id)?;
         found.ok_or_else(|| Status::not_found(format!("{id} not found")))?.ensure_complete()
@@ -218,7 +227,8 @@ impl PoolSet {
 
     /// Returns the undamaged volumes or snapshots of all pools.
     ///
-    /// Fails with UNAVAILABLE if a disk is missing or down, because the list would be incomplete.
+    /// Fails with UNAVAILABLE if a disk is missing or not usable, because the list would be
+    /// incomplete.
     pub(crate) fn list(&self, kind: ImageKind) -> Result<Vec<Image>, Status> {
         self.with_retry(|| {
             let mut open_pools = Vec::new();
@@ -259,10 +269,11 @@ impl PoolSet {
         PoolHealth { reason: pool.describe(&health), ..health }.fault()
     }
 
-    /// Returns the ID and an explanation for each lost disk. A disk with images is lost if another
-    /// disk has replaced it, or if its pool is no longer configured.
+    /// Returns the disk ID and an error message for each disk that had images but no longer belongs
+    /// to any pool. Either another disk has replaced it, or its pool is no longer configured.
     ///
-    /// The result omits the disk of a closed pool, because that pool reports the problem itself.
+    /// The result omits a disk whose pool is only waiting for it, because that pool reports the
+    /// problem itself.
     pub(crate) fn lost_disks(&self) -> Vec<(String, String)> {
         self.context.records.reload();
         let is_reported_by_pool = |record: &DiskRecord| {
@@ -277,8 +288,9 @@ impl PoolSet {
         lost.iter().map(|disk| (disk.id.clone(), self.absent_disk_reason(disk))).collect()
     }
 
-    /// Saves the list of pools that have a fault or may need `confirm-disk`. Commands read this
-    /// list, because such a pool may have no disk record.
+    /// Saves a list of the pools that are not usable, or whose real disk may not be mounted yet.
+    /// CLI commands such as `confirm-disk` read this list to find pools that have never been
+    /// usable.
     pub(crate) fn record_faulty_pools(&self) {
         let mut pools = Vec::new();
         for pool in self.all() {
@@ -295,7 +307,8 @@ impl PoolSet {
         self.context.records.set_faulty_pools(&faulty);
     }
 
-    /// Thaws all volumes that are frozen for a running copy, because the driver is stopping.
+    /// Unfreezes the filesystems, in all pools, that the driver has frozen for a snapshot or clone
+    /// that is still in progress. The driver calls this when it shuts down.
     pub(crate) fn end_freezes(&self) {
         thread::scope(|scope| {
             for pool in self.open_pools() {
@@ -305,7 +318,8 @@ impl PoolSet {
         });
     }
 
-    /// Runs an operation. If it fails with UNAVAILABLE, polls all disks and runs it once more.
+    /// Runs `attempt`. If that fails with UNAVAILABLE, makes all pools check their disks, and runs
+    /// `attempt` once more.
     ///
     /// A disk may have been mounted or unmounted since the last poll.
     fn with_retry<T>(&self, attempt: impl Fn() -> Result<T, Status>) -> Result<T, Status> {
@@ -318,14 +332,17 @@ impl PoolSet {
         }
     }
 
-    /// Reloads the disk records, makes all pools poll their disks, and waits for the results.
+    /// Rereads the node's saved list of disks, makes all pools check their disks now, and waits for
+    /// the results.
     fn poll_now(&self) {
         self.context.records.reload();
         self.coordinator.request_poll();
         self.coordinator.wait_for_requested_polls();
     }
 
-    /// Searches all open pools and disk records for an image name, and returns the image's CSI ID.
+    /// Searches all usable pools for an image with the given name, and returns its CSI ID, or
+    /// `None` if the image does not exist. Fails if the image is damaged, or if the node remembers
+    /// it on a disk that is not available now.
     fn search_by_name(&self, kind: ImageKind, name: &str) -> Result<Option<String>, Status> {
         let mut open_pools = Vec::from_iter(self.open_pools());
         let mut unavailable_pools = Vec::new();
@@ -357,10 +374,12 @@ impl PoolSet {
         }
     }
 
-    /// Searches all pools and disk records for the image with the given ID.
+    /// Finds the pool of the image with the given ID. Returns `None` if the image certainly does
+    /// not exist. If somebody has removed the image's files by hand, the result is the pool that
+    /// had them.
     ///
-    /// For an image whose files somebody has removed, the result is the pool that had the image.
-    /// Fails with UNAVAILABLE if the driver cannot tell where the current image is.
+    /// Fails with UNAVAILABLE if the driver cannot tell where the up-to-date image is, for example
+    /// because a disk is missing.
     fn search<'a>(
         &self,
         kind: ImageKind,
@@ -400,7 +419,8 @@ impl PoolSet {
         Ok(pool.map(|pool| ImageLocation { pool, name: id.name }))
     }
 
-    /// Adds an error to the search results for each closed pool that may have the wanted image.
+    /// Adds an error message to `results` for each pool that may have the wanted image, but cannot
+    /// be searched because the pool is not usable now.
     fn add_unchecked_pools(&self, absent_disks: &[KnownDisk], results: &mut SearchResults) {
         // If the image was removed from a pool, somebody may have moved it to any other pool.
         let may_be_moved = !results.removed.is_empty();
@@ -427,8 +447,8 @@ impl PoolSet {
         }
     }
 
-    /// Returns whether the pool that should have an image, according to the image's ID, can be
-    /// searched. `open_pool` is that pool if it is open.
+    /// Returns whether the driver can search the pool that an image's ID points to, and if not,
+    /// why. `open_pool` is that pool, or `None` if no usable pool matches the ID.
     fn expected_pool_state(&self, id: ImageId, open_pool: Option<&Arc<OpenPool>>) -> ExpectedPool {
         let reason = match (open_pool, id.disk) {
             (Some(pool), None) if pool.identity.is_tentative() => {
@@ -452,14 +472,16 @@ impl PoolSet {
         ExpectedPool::Unavailable(reason)
     }
 
-    /// Returns the disks that the node has a record of, but that none of the given open pools uses.
+    /// Returns the disks that the node has used before and still remembers, but that none of
+    /// `open_pools` uses now.
     fn absent_disks(&self, open_pools: &[Arc<OpenPool>]) -> Vec<KnownDisk> {
         let mut disks = self.context.records.all();
         disks.retain(|disk| !open_pools.iter().any(|pool| pool.uses_disk(disk)));
         disks
     }
 
-    /// Returns a message that explains why no open pool uses a recorded disk.
+    /// Returns a message that explains why a disk that the node has used before is not available
+    /// now.
     fn absent_disk_reason(&self, disk: &KnownDisk) -> String {
         let pool_with_copy =
             self.all().find(|pool| pool.health().refused_disk.as_ref() == Some(&disk.id));
@@ -508,8 +530,8 @@ fn check_no_duplicates(settings: &[PoolSetting], context: &PoolContext) -> anyho
     Ok(())
 }
 
-/// Returns whether a pool should have an image according to the image's ID: either the pool has the
-/// disk that the ID names, or the ID names no disk and the pool is the default pool.
+/// Returns whether an image's ID points to this pool. An ID that contains a disk ID points to the
+/// pool with that disk. Any other ID points to the default pool.
 fn is_expected_pool(pool: &OpenPool, id: ImageId) -> bool {
     match id.disk {
         Some(disk_id) => pool.identity.disk_id() == Some(disk_id),
@@ -517,11 +539,11 @@ fn is_expected_pool(pool: &OpenPool, id: ImageId) -> bool {
     }
 }
 
-/// Looks for an image in the open pools, and adds each finding to `results`. Returns the last pool
-/// that has the image.
+/// Looks for an image in all usable pools, and adds each finding to `results`. Returns the last
+/// pool that has the image, or `None` if no pool has it.
 ///
-/// The search includes pools that the ID does not name, because the default pool may have been
-/// given a name, or somebody may have moved the files.
+/// The search includes pools that the image's ID does not point to, because an operator may have
+/// renamed the default pool or moved the image's files.
 fn search_open_pools<'a>(
     open_pools: &'a [Arc<OpenPool>],
     kind: ImageKind,
@@ -578,7 +600,8 @@ fn search_open_pools<'a>(
 
 /// Reads an image from one pool, and checks that the pool still has its disk.
 ///
-/// The read has a timeout, unless this pool is the one that should have the image.
+/// `is_expected` says whether the image should be in this pool. If not, the read has a timeout, so
+/// that a hanging disk does not block the volumes of other pools.
 fn look_up(pool: &Arc<OpenPool>, kind: ImageKind, name: &str, is_expected: bool) -> PoolLookup {
     let pool_name = &pool.name;
     let pool = Arc::clone(pool);

@@ -134,7 +134,8 @@ pub(crate) struct RecoveryOptions {
 }
 
 impl RecoveryCommand {
-    /// Computes and prints the command's plan, and applies the plan if the operator agrees.
+    /// Computes and prints the changes that this command would make to the cluster, and makes these
+    /// changes if the operator agrees.
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let (Self::RecoverVolumes { options, .. }
         | Self::MoveVolumes { options, .. }
@@ -197,7 +198,8 @@ fn save_backup(plan: &Plan, dir: &Path) -> anyhow::Result<()> {
     print_line(&format!("Saved the old objects in {}", path.display()))
 }
 
-/// Applies each change of a plan, and prints the result of each change.
+/// Sends each planned change of a recovery command to the cluster, and prints the result of each
+/// change.
 ///
 /// The function continues after a failure, so that one namespace with a quota does not block the
 /// PVCs of all other namespaces.

@@ -45,15 +45,17 @@ use crate::os_util::read_mounts;
 /// of time and memory.
 pub(crate) const MAX_FILE_SIZE: u64 = (16 << 40) - 4096;
 
-/// How long a new reservation waits for running operations to release their reserved space. Running
-/// operations may need less space than they have reserved.
+/// How long an operation that finds too little free disk space waits for running operations to
+/// finish. Those operations may use less space than they have reserved.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The free-space ledgers of all filesystems that have a pool, one ledger for each filesystem.
+/// The accounting of free and reserved disk space for all filesystems that have a pool. Each
+/// filesystem has one [`Ledger`], which all its pools share.
 #[derive(Default)]
 pub(crate) struct Ledgers(Mutex<HashMap<SpaceOwner, Weak<Ledger>>>);
 
-/// The interface through which a free-space ledger reads the sizes of one pool's images.
+/// The interface through which the accounting of a filesystem's free space reads the sizes of one
+/// pool's images.
 pub(crate) trait LedgerAccount: Send + Sync {
     /// Returns the size and allocation of each image in the pool. The result must come from memory.
     fn footprints(&self) -> Vec<Footprint>;
@@ -87,8 +89,8 @@ pub(crate) struct FreeSpace {
 pub(crate) struct Reservation<'a> {
     space: &'a PoolSpace,
     bytes: u64,
-    /// The family of images whose blocks the new image will share, if the operation makes a
-    /// reflink.
+    /// If the operation makes a reflink copy, the ID of the group of images that will share disk
+    /// blocks with that copy. Otherwise `None`.
     family: Option<u64>,
 }
 
@@ -105,25 +107,26 @@ struct Ledger {
     state: Mutex<LedgerState>,
     /// The condition variable that wakes waiting operations when reserved space is released.
     released: Condvar,
-    /// The number of bytes that each closed pool still needed when it was closed, by pool name. The
-    /// pods of a closed pool may still write.
+    /// The free space in bytes that stays reserved for each pool that is not usable now, by pool
+    /// name. Running pods may still write to the volumes of that pool.
     closed_pool_needs: Mutex<HashMap<String, u64>>,
 }
 
-/// The open pools and the current space reservations on one filesystem.
+/// The usable pools on one filesystem, and the disk space that running operations have reserved
+/// there.
 #[derive(Default)]
 struct LedgerState {
     pools: Vec<Weak<dyn LedgerAccount>>,
-    /// One entry for each reflink copy that is in progress. The entry identifies the family of
-    /// images whose blocks the copy will share.
+    /// One entry for each reflink copy that is in progress. Each entry is the ID of the group of
+    /// images that will share disk blocks with the copy (see [`Footprint::family`]).
     pending_reflinks: Vec<u64>,
     /// The total number of bytes that running operations have reserved.
     reserved: u64,
 }
 
 impl Ledgers {
-    /// Stops reserving the space that a pool needed while it was closed, on every filesystem. The
-    /// driver calls this when the pool is open again.
+    /// Releases the disk space that was kept reserved for a pool's volumes while the pool was not
+    /// usable. The driver calls this when the pool is usable again.
     pub(crate) fn clear_closed_pool_need(&self, pool: &str) {
         let ledgers = Vec::from_iter(self.0.lock().values().filter_map(Weak::upgrade));
         for ledger in &ledgers {
@@ -131,11 +134,12 @@ impl Ledgers {
         }
     }
 
-    /// Adds a pool to the ledger of its filesystem. The pool stays there until `account` is
-    /// dropped.
+    /// Adds a pool to the free-space accounting of its filesystem, and returns the pool's handle
+    /// for reserving space. The pool's images count until the value behind `account` is dropped.
     ///
-    /// `keep_free` percent of the filesystem stay free if the kubelet uses the same filesystem. The
-    /// kubelet evicts pods below 15 % free space, but an eviction frees no space of volumes.
+    /// If `kubelet_dir` is on the same filesystem, volumes must leave `keep_free` percent of it
+    /// free. The kubelet evicts pods below 15 % free space, but an eviction does not shrink any
+    /// volume.
     pub(crate) fn add_pool(
         &self,
         dir: &PinnedPath,
@@ -159,7 +163,8 @@ impl Ledgers {
         Ok(PoolSpace { dir: dir.clone(), ledger, keep_free, fs_type: mount.fs_type.clone() })
     }
 
-    /// Returns the ledger of a filesystem, and creates the ledger if no pool is using one.
+    /// Returns the shared free-space accounting of a filesystem, and creates it if no pool is using
+    /// that filesystem yet.
     fn get_or_create(&self, owner: SpaceOwner) -> Arc<Ledger> {
         let mut ledgers = self.0.lock();
         ledgers.retain(|_, ledger| ledger.strong_count() > 0);
@@ -170,7 +175,8 @@ impl Ledgers {
 }
 
 impl PoolSpace {
-    /// Keeps `needed` bytes reserved for the volumes of a pool while that pool is closed.
+    /// Keeps `needed` bytes of free space reserved for the volumes of a pool while that pool is not
+    /// usable. Running pods may still write to these volumes.
     pub(crate) fn set_closed_pool_need(&self, pool: &str, needed: u64) {
         self.ledger.closed_pool_needs.lock().insert(pool.to_owned(), needed);
     }
@@ -181,9 +187,11 @@ impl PoolSpace {
         self.free_space_with(&self.ledger.state.lock())
     }
 
-    /// Returns how many bytes an existing volume may allocate to fill its holes.
+    /// Returns how many bytes an existing volume may allocate to fill the holes in its image: the
+    /// filesystem's free space, minus the share that stays free for the kubelet.
     ///
-    /// The result does not subtract the needs of volumes, because those needs include the holes.
+    /// The space that is reserved for existing volumes is not subtracted, because it is reserved
+    /// for exactly this purpose.
     pub(crate) fn available_for_holes(&self) -> Result<u64, Status> {
         let free_space = self.measure()?;
         Ok(free_space.free.saturating_sub(free_space.kept_for_kubelet))
@@ -194,10 +202,11 @@ impl PoolSpace {
         self.reserve_in_family(bytes, None)
     }
 
-    /// Reserves disk space for a new image that will share blocks with a family of existing images.
+    /// Reserves `bytes` of disk space for a new image. For a reflink copy, `family` is the ID of
+    /// the group of images that will share disk blocks with the new image.
     ///
-    /// In addition to `bytes`, the reservation covers the space that the family's thick volumes
-    /// need as soon as their blocks are shared.
+    /// Overwriting a shared block needs a new block. So for a reflink copy, the function also
+    /// reserves the space with which the thick volumes in that group can be overwritten.
     pub(crate) fn reserve_in_family(
         &self,
         bytes: u64,
@@ -253,13 +262,15 @@ impl PoolSpace {
         Ok(stat.f_flag.contains(StatVfsMountFlags::RDONLY))
     }
 
-    /// Returns whether the filesystem updates its free space only with a commit, as Btrfs does.
+    /// Returns whether the filesystem reports changes of its free space only after its next sync,
+    /// as Btrfs does.
     fn reports_free_space_late(&self) -> bool {
         self.fs_type == "btrfs"
     }
 
-    /// Returns the free space of the filesystem, with the needs and reservations in a locked
-    /// ledger.
+    /// Returns the free space of the filesystem, together with the space that is reserved for
+    /// existing volumes and running operations. `state` is the locked accounting of that
+    /// filesystem.
     fn free_space_with(&self, state: &LedgerState) -> Result<FreeSpace, Status> {
         // The needs are read before the free space. A pod's write lowers the free space before the
         // index lowers the need, so this order errs on the safe side.
@@ -268,7 +279,8 @@ impl PoolSpace {
         Ok(FreeSpace { needed, reserved: state.reserved, ..self.measure()? })
     }
 
-    /// Returns the size and free space that the kernel reports, without any needs or reservations.
+    /// Returns the size and free space that the kernel reports for the filesystem. The amounts that
+    /// are reserved for volumes and running operations are 0 in the result.
     fn measure(&self) -> Result<FreeSpace, Status> {
         let stat = fstatvfs(self.dir.handle()).at(self.dir.display_path())?;
         let to_bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
@@ -310,7 +322,8 @@ impl PoolSpace {
 }
 
 impl FreeSpace {
-    /// Returns the size of the largest new volume that fits, or 0 if not even the smallest fits.
+    /// Returns the size in bytes of the largest new volume that fits in the free space, or 0 if not
+    /// even a volume of the minimum size fits.
     pub(crate) fn capacity(&self) -> u64 {
         let size = self.available() / SIZE_UNIT * SIZE_UNIT;
         if size >= MIN_SIZE { size } else { 0 }
@@ -346,9 +359,10 @@ impl FreeSpace {
 }
 
 impl Reservation<'_> {
-    /// Increases the reservation to at least `bytes`, or fails with RESOURCE_EXHAUSTED.
+    /// Increases the reserved disk space to at least `bytes`, or fails with RESOURCE_EXHAUSTED.
     ///
-    /// The function does not wait for other operations, because a pod's filesystem may be frozen.
+    /// The function does not wait for other operations to release space, because the filesystem of
+    /// a pod may be frozen during this call.
     pub(crate) fn raise_to(&mut self, bytes: u64) -> Result<(), Status> {
         let additional = bytes.saturating_sub(self.bytes);
         if additional == 0 {
@@ -364,7 +378,8 @@ impl Reservation<'_> {
         Ok(())
     }
 
-    /// Returns whether the free space still covers all reservations and the needs of all volumes.
+    /// Returns whether the filesystem still has enough free space for everything that is reserved,
+    /// both for running operations and for existing thick volumes.
     pub(crate) fn is_covered(&self) -> Result<bool, Status> {
         self.space.sync_free_space();
         let free_space = self.space.free_space()?;
@@ -380,7 +395,7 @@ impl Reservation<'_> {
         }
     }
 
-    /// Returns reserved bytes to the ledger, and wakes the operations that wait for space.
+    /// Releases `bytes` of the reserved disk space, and wakes the operations that wait for space.
     fn release(&mut self, bytes: u64) {
         self.bytes -= bytes;
         self.space.ledger.state.lock().reserved -= bytes;
@@ -416,8 +431,9 @@ impl LedgerState {
         footprints
     }
 
-    /// Returns how many more bytes the existing volumes need if a new image shares the blocks of
-    /// the given family of images.
+    /// Returns how much more free space, in bytes, the existing volumes need if a new reflink copy
+    /// shares their blocks. `family` is the ID of the group of images that will share blocks with
+    /// the copy.
     fn cost_of_reflink(&self, family: u64) -> u64 {
         let mut footprints = self.footprints();
         let need_before = total_need(&footprints);
@@ -436,7 +452,8 @@ impl SpaceOwner {
     }
 }
 
-/// Returns whether a type of filesystem may support reflinks. An unknown type counts as "yes".
+/// Returns whether a type of filesystem may support reflinks. The result is false only for ext4 and
+/// tmpfs.
 pub(crate) fn may_have_reflinks(fs_type: &str) -> bool {
     !matches!(fs_type, "ext4" | "tmpfs")
 }

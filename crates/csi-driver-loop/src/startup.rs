@@ -1,4 +1,5 @@
-//! Waits at startup until the pools are open, and until an earlier driver releases `--data-dir`.
+//! Waits at startup until the pools are usable, and until an earlier driver process has unlocked
+//! the directory in `--data-dir`.
 
 use std::fs;
 use std::io;
@@ -17,16 +18,17 @@ use crate::pool::PoolState;
 use crate::pool_set::PoolSet;
 
 /// How long the driver waits for its pools at startup. After this time, the driver starts without
-/// the pools that are not open yet.
+/// the pools that are not usable yet.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until each pool is open or has reported a fault. Returns false if SIGTERM arrives first.
+/// Waits at startup until each pool is usable or has reported a fault. Returns true if the driver
+/// can start, and false if SIGTERM arrives first.
 ///
 /// While another driver process has locked the default pool, as during an update, this function
 /// keeps waiting and serves health checks.
 ///
-/// If a disk hangs, the kernel keeps the old driver's process and its locks until the disk
-/// responds. After a restart, all pools of the node then wait.
+/// That wait can be long: if any disk hangs, the old process cannot exit and keeps its locks. All
+/// pools of the node are then unavailable until that disk responds.
 pub(crate) async fn wait_for_pools(
     pools: &PoolSet,
     driver_name: &str,
@@ -63,10 +65,11 @@ pub(crate) async fn wait_for_pools(
     }
 }
 
-/// Moves the provisioner's state files from the default pool to the directory of the socket.
+/// Moves the provisioner's state files from the default pool, where earlier driver versions kept
+/// them, to the directory of the driver's CSI socket.
 ///
-/// The socket is on the kubelet's disk, so no pool then depends on another pool. Earlier versions
-/// kept the files in the default pool if the node had no other pools.
+/// That directory is on the kubelet's disk, so provisioning in other pools keeps working if the
+/// disk of the default pool fails.
 pub(crate) fn move_provisioner_state(pools: &PoolSet, socket_dir: &Path) {
     let Ok(open_pool) = pools.default_pool().writable_pool() else { return };
     let from = open_pool.dir.join(PROVISIONER_STATE_DIR);

@@ -10,8 +10,9 @@ const WITH_HOST_PID: &str = "--mount";
 /// The `unshare` flags for a container that has its own PID namespace.
 const WITHOUT_HOST_PID: &str = "--mount --pid --fork --mount-proc";
 
-/// Starts the driver in new namespaces, in which the directory `kubelet` is shared with the host.
-/// `script` runs in these namespaces before the driver starts.
+/// Starts the driver in new Linux namespaces, as in a container. Mounts below the directory
+/// `kubelet` propagate to the host. `namespaces` has the flags for `unshare`, and the shell script
+/// `script` runs in the new namespaces before the driver starts.
 async fn start_in_container(namespaces: &str, script: &str) -> TestNode {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = path_str(temp_dir.path());

@@ -35,8 +35,8 @@ macro_rules! retry_with_crash {
     }};
 }
 
-/// Runs the whole life of a volume 50 times, and kills the driver at a random time in each round.
-/// The environment variable `CRASHES` sets another number of rounds.
+/// Creates, mounts, snapshots and deletes a volume in each of 50 rounds, and kills the driver at a
+/// random time in each round. The environment variable `CRASHES` sets another number of rounds.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_crash_at_a_random_time_loses_no_data_and_leaks_no_mount_device_or_file() {

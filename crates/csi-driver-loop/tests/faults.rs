@@ -15,7 +15,7 @@ async fn create_with_file(node: &mut TestNode, name: &str, fs_type: &str) -> Vol
     volume
 }
 
-/// Returns the content of the test file in a staged volume.
+/// Returns the content of the file named `file` in the root directory of a staged volume.
 fn read_test_file(node: &TestNode, volume: &Volume) -> String {
     fs::read_to_string(format!("{}/file", node.staging_path(volume))).unwrap()
 }

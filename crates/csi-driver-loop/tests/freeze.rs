@@ -24,7 +24,8 @@ fn thaw(path: &str) -> bool {
     Command::new("fsfreeze").args(["--unfreeze", path]).output().unwrap().status.success()
 }
 
-/// Waits until a restarted driver has cleaned up all interrupted freezes in the default pool.
+/// Waits until a restarted driver has thawed all volumes that the killed driver may have left
+/// frozen. The default pool's directory `freezes` is then empty.
 fn wait_for_recovery(node: &TestNode) {
     let notes = node.data_dir.join("freezes");
     wait_for("the driver recovers", || notes.read_dir().unwrap().next().is_none());

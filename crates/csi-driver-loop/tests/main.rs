@@ -86,7 +86,8 @@ impl TestNode {
         node
     }
 
-    /// Starts a driver with its socket in `temp_dir`, and does not wait until the driver is ready.
+    /// Starts a driver with its socket in `temp_dir`, and returns at once, without waiting for the
+    /// driver to be ready.
     fn spawn(temp_dir: TempDir, data_dir: PathBuf, options: &[&str]) -> Self {
         let endpoint = Endpoint::from_path(temp_dir.path().join("csi.sock")).unwrap();
         let driver = spawn_driver(&endpoint, &data_dir, options);

@@ -240,8 +240,8 @@ async fn concurrent_unpublish_calls_for_one_volume_all_succeed() {
     assert_eq!(calls.join_all().await, [Code::Ok; 30]);
 }
 
-/// Checks that the calls for one pod do not get slower with the number of volumes on the node. The
-/// mount table and the list of loop devices grow with each volume.
+/// Checks that publishing and unpublishing a volume do not get slower with the number of volumes on
+/// the node. The mount table and the list of loop devices grow with each volume.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn publish_stats_and_unpublish_read_neither_the_mount_table_nor_the_device_list() {

@@ -62,8 +62,8 @@ impl MultiPoolNode {
         response
     }
 
-    /// Returns how many more bytes the volumes of a pool may allocate, according to the metrics.
-    /// The alerts compare this value with the free space.
+    /// Returns how many more bytes the volumes of a pool would use if pods filled them completely,
+    /// according to the metrics. The Prometheus alerts compare this value with the free space.
     fn unallocated_promised_bytes(&self, pool: &str) -> i64 {
         let metrics = self.metrics();
         let bytes = |name| {
@@ -79,7 +79,7 @@ impl MultiPoolNode {
     }
 
     /// Waits until the metrics, Probe and NodeGetStorageHealth all report the given state for the
-    /// pool `fast`. Returns the reported fault message.
+    /// pool named `fast`. Returns the reported fault message, which is empty for the state `ready`.
     async fn wait_for_fast_state(&mut self, state: &str) -> String {
         let line = format!("csi_loop_pool_state{{pool=\"fast\",state=\"{state}\"}} 1");
         let client = Client::new(self.node.endpoint(), TIMEOUT);
@@ -108,7 +108,8 @@ impl MultiPoolNode {
         self.node.controller.get_capacity(request).await.unwrap().into_inner().available_capacity
     }
 
-    /// Asserts that the pool `fast` accepts no new volumes, while the default pool still works.
+    /// Asserts that the pool named `fast` accepts no new volumes, while the default pool still
+    /// works.
     async fn assert_only_fast_has_stopped(&mut self) {
         assert_eq!(self.capacity("fast").await, 0);
         assert_eq!(status_code(self.create("refused", "fast").await), Code::ResourceExhausted);

@@ -1,6 +1,10 @@
 //! Implements `confirm-disk` and `forget-disk`, with which the operator resolves a refused or
 //! missing disk.
 //!
+//! A *disk record* is the description of a disk that the node saves next to the driver's socket,
+//! including the list of the disk's images. The driver *refuses* a disk if that disk may be an
+//! outdated copy, or has the ID of another disk.
+//!
 //! Both commands only change files in the directory of the disk records. The driver notices the
 //! change within seconds, or when it starts.
 
@@ -19,7 +23,8 @@ use crate::image_id::{is_disk_id, is_label};
 use crate::images::ImageState;
 use crate::prompt::{Consent, printable};
 
-/// How long `confirm-disk` waits for the driver to read the confirmation.
+/// How long the command `confirm-disk` waits for the running driver to read the confirmation file
+/// that the command has written.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
@@ -66,7 +71,8 @@ impl DiskCommand {
     }
 }
 
-/// Runs `confirm-disk`, which makes the pool `name` accept the current contents of its directory.
+/// Runs the command `confirm-disk`, with which the operator makes the pool `name` use whatever its
+/// directory contains now, for example a restored backup.
 fn confirm_disk(inspector: &DiskInspector, name: &str, consent: &Consent) -> anyhow::Result<()> {
     let (_, known_pools) = inspector.node_and_pools();
     let names = Vec::from_iter(known_pools.iter().map(|pool| pool.name.clone())).join(", ");
@@ -106,7 +112,8 @@ fn confirm_disk(inspector: &DiskInspector, name: &str, consent: &Consent) -> any
     Ok(())
 }
 
-/// Waits until the driver has read and removed the confirmation of a pool, and prints the result.
+/// Waits until the driver has read and removed the file that the command `confirm-disk` has saved
+/// for a pool. Prints whether that has happened before the timeout.
 fn wait_until_confirmation_is_read(inspector: &DiskInspector, pool: &str) {
     let start = Instant::now();
     while inspector.records.confirmation(pool).is_some() {
@@ -119,8 +126,10 @@ fn wait_until_confirmation_is_read(inspector: &DiskInspector, pool: &str) {
     println!("The driver has read the confirmation.");
 }
 
-/// Returns one line for each recorded image that is missing from the pool's directory, or that may
-/// have older data there.
+/// Compares a pool's directory with the node's saved list of the disk's images. Returns one message
+/// for each image that is missing from the directory, or that may have older data there.
+///
+/// `is_refused` says whether the driver would reject the directory without `confirm-disk`.
 fn describe_image_differences(observed: &DiskObservation, is_refused: bool) -> Vec<String> {
     let Some(record) = observed.disk_record() else { return Vec::new() };
     let images = observed.images.clone().unwrap_or_default();
@@ -137,7 +146,8 @@ fn describe_image_differences(observed: &DiskObservation, is_refused: bool) -> V
     differences
 }
 
-/// Runs `forget-disk`, which removes the node's record of a disk that no pool uses.
+/// Runs the command `forget-disk`, which removes everything that the node has saved about a disk,
+/// so that the disk's volumes count as deleted. Fails if a pool still uses the disk.
 fn forget_disk(inspector: &DiskInspector, disk: &str, consent: &Consent) -> anyhow::Result<()> {
     let is_record_name = is_disk_id(disk) || disk.strip_prefix('_').is_some_and(is_label);
     ensure!(is_record_name, "expected the ID of a disk, such as fast-95421917, got {disk:?}");

@@ -1,8 +1,8 @@
 //! Reads and writes the two files that identify a disk: `disk-id` and `generation`.
 //!
-//! A copy of a disk has the same ID as the disk. As in mdadm, a counter distinguishes an old copy
-//! from the current disk. The driver increments the counter whenever the images change, first on
-//! the disk and then in the node's record.
+//! A copy of a disk has the same ID as the disk. As in mdadm, a change counter, the *generation*,
+//! distinguishes an old copy from the current disk. The driver increments the counter whenever the
+//! images change, first on the disk and then in the description of the disk that the node saves.
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
@@ -22,22 +22,25 @@ use crate::os_util::replace_file;
 pub(crate) const DISK_ID_FILE: &str = "disk-id";
 pub(crate) const GENERATION_FILE: &str = "generation";
 
-/// The size of the generation file in bytes, which is one full block.
+/// The size in bytes of the file `generation`, which stores a disk's change counter. The size is
+/// one full block.
 ///
 /// Btrfs would keep a smaller file in its metadata, where a direct read does not reach the disk.
 const GENERATION_FILE_SIZE: usize = 4096;
 
-/// The content of a pool's `generation` file: a counter that increases whenever the images change.
+/// The content of a pool's file `generation`: a counter that increases whenever the pool's images
+/// change. An outdated copy of the disk has a lower counter than the disk itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Generation {
-    /// The ID of the disk that the counter belongs to.
+    /// The ID of the disk on which this change counter was written.
     pub(crate) disk: String,
     pub(crate) number: u64,
-    /// Whether the pool has never had an image, and its directory may be the mount point of a disk
-    /// that is not mounted yet.
+    /// Whether the pool's real disk may not be mounted yet. This is true if the pool was started in
+    /// an empty directory that could be a mount point, and has never had an image.
     #[serde(default)]
     pub(crate) is_tentative: bool,
-    /// The creation time and inode number of the generation file itself.
+    /// The creation time and inode number of the file that stores this value. A copy of that file
+    /// has another creation time and inode number.
     #[serde(skip)]
     pub(crate) file: FileIdentity,
 }
@@ -73,7 +76,8 @@ impl FileIdentity {
 }
 
 impl Generation {
-    /// Reads the generation file of a pool. Returns `None` if the file is missing or damaged.
+    /// Reads the disk's change counter from the file `generation` in a pool's directory. Returns
+    /// `None` if the file is missing or damaged.
     pub(crate) fn read(pool_dir: &PinnedPath) -> Result<Option<Self>, Status> {
         let Some((text, metadata)) = read_if_exists(&pool_dir.join(GENERATION_FILE))? else {
             return Ok(None);
@@ -82,7 +86,8 @@ impl Generation {
         Ok(Some(Self { file: FileIdentity::from_metadata(&metadata), ..generation }))
     }
 
-    /// Writes and syncs the generation file of a pool, and stores the file's identity in `self`.
+    /// Writes this change counter to the file `generation` in a pool's directory, and syncs the
+    /// file. Stores the file's creation time and inode number in `self.file`.
     ///
     /// The function overwrites the file in place, which also works on a full disk. The JSON text is
     /// within one sector, so a power cut cannot leave a part of the old text.

@@ -12,7 +12,7 @@ use super::records::{KnownDisk, RecordStore};
 use crate::host_mounts::{HostArgs, HostMounts, PinnedPath};
 use crate::pool_setting::PoolSetting;
 
-/// How long a command waits for a disk or for the API server.
+/// How long a CLI command such as `list` waits for a disk or for the API server to respond.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the driver is. The defaults are right in its container.
@@ -26,7 +26,8 @@ pub(crate) struct DriverArgs {
     host: HostArgs,
 }
 
-/// Read access to the pools and disk records of a driver, for commands such as `list`.
+/// Gives CLI commands such as `list` read access to the pools of a running driver, and to the
+/// information that the driver has saved about each disk.
 #[derive(Clone)]
 pub(crate) struct DiskInspector {
     pub(crate) host: Arc<HostMounts>,
@@ -34,7 +35,8 @@ pub(crate) struct DiskInspector {
 }
 
 impl DriverArgs {
-    /// Creates an inspector for the pools of the driver at the configured endpoint.
+    /// Creates a [`DiskInspector`], which reads the pools of the driver whose socket the flag
+    /// `--endpoint` names.
     pub(crate) fn inspector(&self) -> anyhow::Result<DiskInspector> {
         let socket_dir = self.endpoint.path().parent().unwrap_or(Path::new("/"));
         let records = RecordStore::load(socket_dir);
@@ -43,8 +45,10 @@ impl DriverArgs {
 }
 
 impl DiskInspector {
-    /// Returns the name of the node, and the pools that have a disk record or a fault. All other
-    /// pools have no images.
+    /// Returns the node's name and pools, as the driver has saved them in files next to its socket.
+    /// The name is `None` if the driver has saved nothing yet.
+    ///
+    /// A pool that does not appear in these files has no images.
     pub(crate) fn node_and_pools(&self) -> (Option<String>, Vec<PoolSetting>) {
         let known_disks = self.records.all();
         let (node, mut pools) = match self.records.faulty_pools() {
@@ -59,8 +63,9 @@ impl DiskInspector {
         (node, pools)
     }
 
-    /// Reads a pool's directory as the driver does, and passes the observation and the open
-    /// directory to `inspect`. Fails with UNAVAILABLE if the disk does not respond in time.
+    /// Reads a pool's directory as the driver does, and calls `inspect` with the result and with
+    /// the open directory (`None` if the directory does not exist). Fails with UNAVAILABLE if the
+    /// disk does not respond in time.
     pub(crate) fn inspect_pool<T: Send + 'static>(
         &self,
         pool: &PoolSetting,

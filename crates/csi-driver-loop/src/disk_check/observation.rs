@@ -1,5 +1,9 @@
 //! Reads a pool's directory and the node's disk records for the decision in `verdict.rs`. This
 //! module writes nothing to the pool.
+//!
+//! A *disk record* is the description of a disk that the node saves next to the driver's socket,
+//! including the list of the disk's images. The *generation* is a change counter on the disk, which
+//! is lower in an outdated copy.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,38 +18,43 @@ use crate::image_id::{DEFAULT_POOL, is_disk_id};
 use crate::images::{ImageDir, ImageKind, VOLUMES_DIR};
 use crate::pool_setting::PoolSetting;
 
-/// The contents of a pool's directory, together with the node's disk records.
+/// The current contents of a pool's directory, together with the information that the node has
+/// saved about each disk that it has used before.
 ///
 /// From these inputs, [`decide`](super::verdict::decide) concludes whether the directory has the
 /// right disk.
 #[derive(Clone, Default)]
 pub(crate) struct DiskObservation {
     pub(crate) pool: PoolSetting,
-    /// All disks that the node has a record of, including the disks of other pools.
+    /// All disks that the driver has used on this node and still remembers, including the disks of
+    /// other pools.
     pub(crate) known_disks: Vec<KnownDisk>,
-    /// The filesystem and path of the pool's directory. The value is `None` for a named pool whose
-    /// directory is not a mount point and has no subdirectory `volumes`.
+    /// The filesystem and path of the pool's directory, or `None` if this node does not have the
+    /// pool. A node has a pool from `--pool` only if the directory is a mount point or has a
+    /// subdirectory `volumes`.
     pub(crate) location: Option<DirLocation>,
-    /// A mount point at or above the pool's directory that `/etc/fstab` lists, but that has no
-    /// disk.
+    /// A mount point at or above the pool's directory that `/etc/fstab` lists, but at which nothing
+    /// is mounted now.
     pub(crate) unmounted_fstab_entry: Option<PathBuf>,
     /// The ID of the disk in the pool's directory, or `None` if the disk has no ID yet.
     pub(crate) disk_id: Option<String>,
-    /// The content of the pool's generation file, or `None` if that file is missing or damaged.
+    /// The disk's change counter from the pool's file `generation`, or `None` if that file is
+    /// missing or damaged.
     pub(crate) generation: Option<Generation>,
     /// The state of each image in the pool's directory, or `None` if the subdirectory `volumes`
     /// does not exist.
     pub(crate) images: Option<ImageStates>,
-    /// Whether the operator has accepted the current contents of the directory with `confirm-disk`.
+    /// Whether the operator has run the command `confirm-disk` to make the pool use the current
+    /// contents of its directory.
     pub(crate) is_confirmed: bool,
 }
 
 impl DiskObservation {
-    /// Reads the node's disk records and the contents of a pool's directory.
+    /// Reads the contents of a pool's directory, and the information that the node has saved about
+    /// its disks. `dir` is the pool's open directory, or `None` if the directory does not exist.
     ///
-    /// `dir` is the pool's open directory, or `None` if the directory does not exist. A driver may
-    /// be writing to the directory, so this function reads the records first. The right disk then
-    /// never looks older than its record.
+    /// The saved information is read first, because a running driver updates the disk first. In
+    /// this order, the right disk never looks like an outdated copy.
     pub(crate) fn read(
         host: &Arc<HostMounts>,
         records: &RecordStore,
@@ -78,7 +87,8 @@ impl DiskObservation {
         Ok(observed)
     }
 
-    /// Returns the node's record of the disk whose ID is in the pool's directory.
+    /// Returns the information that the node has saved about the disk that is now in the pool's
+    /// directory, or `None` if the node does not know that disk's ID.
     pub(crate) fn disk_record(&self) -> Option<&DiskRecord> {
         let known_disk = self.known_disks.iter().find(|disk| self.has_disk_id(&disk.id))?;
         Some(&known_disk.record)
@@ -89,13 +99,14 @@ impl DiskObservation {
         self.disk_id.as_deref() == Some(id)
     }
 
-    /// Returns the disks that, according to the node's records, were last used in this directory.
+    /// Returns the disks that the node remembers as last used in this pool's directory.
     pub(crate) fn disks_recorded_for_dir(&self) -> impl Iterator<Item = &KnownDisk> + Clone {
         self.known_disks.iter().filter(|disk| disk.record.dir == self.pool.dir)
     }
 
-    /// Returns whether the directory has the recorded disk itself or a block-level copy of that
-    /// disk. Returns false for a copy that a tool such as `cp` has made file by file.
+    /// Returns whether the pool's directory has the same disk that the node has used before, or a
+    /// block-level copy of that disk (as from `dd`). Returns false for a file-by-file copy (as from
+    /// `cp`).
     pub(crate) fn is_original(&self) -> bool {
         let recorded_file = self.disk_record().and_then(|record| record.generation_file);
         match (&self.generation, recorded_file) {
@@ -108,13 +119,16 @@ impl DiskObservation {
         self.images.as_ref().is_none_or(ImageStates::is_empty)
     }
 
-    /// Returns whether the directory contains at least one image that a disk record lists.
+    /// Returns whether the pool's directory contains at least one of the images that are listed in
+    /// `record`, the node's saved description of a disk.
     pub(crate) fn has_image_of(&self, record: &DiskRecord) -> bool {
         let Some(images) = &self.images else { return false };
         images.keys().any(|key| record.image_state(key).is_some())
     }
 
-    /// Returns the confirmation that `confirm-disk` saves to accept the observed directory.
+    /// Returns the values that identify the current contents of the pool's directory. The command
+    /// `confirm-disk` saves these values, so that the operator's approval applies only to these
+    /// contents.
     pub(crate) fn to_confirmation(&self) -> Confirmation {
         let generation = self.generation.as_ref();
         Confirmation {
@@ -124,7 +138,8 @@ impl DiskObservation {
         }
     }
 
-    /// Reads the generation, the images and the disk ID from the pool's directory into `self`.
+    /// Reads the disk ID, the disk's change counter and the list of images from the pool's
+    /// directory into `self`.
     fn read_contents(&mut self, host: &Arc<HostMounts>, dir: &PinnedPath) -> Result<(), Status> {
         self.generation = Generation::read(dir)?;
         let mut id_in_images = None;
@@ -156,8 +171,8 @@ impl DiskObservation {
         Ok(())
     }
 
-    /// Returns the ID of the first disk that was last used in this directory and whose record
-    /// matches a predicate.
+    /// Searches the disks that the node remembers for this pool's directory. Returns the ID of the
+    /// first disk for whose saved description `matches` returns true.
     fn find_recorded_disk_id(&self, matches: impl Fn(&DiskRecord) -> bool) -> Option<String> {
         let mut disks = self.disks_recorded_for_dir();
         let disk = disks.find(|disk| is_disk_id(&disk.id) && matches(&disk.record))?;
@@ -165,8 +180,8 @@ impl DiskObservation {
     }
 }
 
-/// Returns whether a directory has the subdirectory `volumes` or is a mount point. A node uses a
-/// named pool only in these two cases.
+/// Returns whether a directory has the subdirectory `volumes` or is a mount point. Otherwise, the
+/// node ignores the `--pool` flag that names this directory.
 fn is_prepared_as_pool(dir: &PinnedPath) -> std::io::Result<bool> {
     Ok(dir.join(VOLUMES_DIR).try_exists()? || dir.is_mount_point()?)
 }

@@ -23,9 +23,11 @@ type DeviceState = [Option<String>; 3];
 
 /// A periodic check that the disk of a pool still responds to reads.
 pub(crate) struct DiskProbe {
-    /// The directory of the block device in sysfs, or `None` if the filesystem has no device.
+    /// The sysfs directory of the disk's block device, or `None` if the filesystem has no block
+    /// device.
     sysfs_dir: Option<PathBuf>,
-    /// The size and state of the block device in sysfs at the time of the last read.
+    /// The size and state that sysfs showed for the disk when the driver last tested the disk with
+    /// a read.
     device_state: DeviceState,
     last_read: Instant,
 }

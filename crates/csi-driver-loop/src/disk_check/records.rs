@@ -1,5 +1,6 @@
-//! Stores the node's record of each disk. With these records, the driver does not mistake a missing
-//! disk for an empty disk, or an old copy for the current disk.
+//! Stores a *record* of each disk on the node: the disk's ID, its mount point, its change counter
+//! (the *generation*), and the list of its images. With these records, the driver does not mistake
+//! a missing disk for an empty disk, or an old copy for the current disk.
 //!
 //! The files are in the directory `disks` next to the driver's socket, on the kubelet's disk:
 //!
@@ -36,26 +37,32 @@ use crate::images::ImageState;
 use crate::os_util::{FileVersion, is_absent, is_present, replace_file, to_absolute};
 use crate::pool_setting::PoolSetting;
 
-/// The name of the file in which driver versions without pools record their disk.
+/// The name of the file in which old driver versions remember which disk has their volumes.
 ///
-/// The file has two lines: the directory of the default pool, and the path of that directory on its
-/// disk. The driver keeps the file while the default pool has images, so that a rollback is safe.
+/// The first line is the value of `--data-dir`, such as `/mnt/disk/data`. The second line is the
+/// same directory relative to the root of its filesystem, such as `/data`. The current version
+/// keeps the file while `--data-dir` has images, so that a rollback to an old version is safe.
 const LEGACY_FILE: &str = "place-of-volumes";
 const FAULTY_POOLS_FILE: &str = ".troubled";
 
-/// The node's disk records: a directory of files next to the socket, with a cache in memory.
+/// Stores what the node remembers about each disk, such as its ID and its list of images. Each disk
+/// has a file in a directory next to the driver's socket, and the files are cached in memory.
 pub(crate) struct RecordStore {
     dir: PathBuf,
-    /// Whether records are saved to files. If this is false, records exist only in memory.
+    /// Whether the information about the node's disks is saved to files. If this is false, the
+    /// information exists only in memory.
     files_enabled: AtomicBool,
-    /// All disk records, by the name of their file.
+    /// The saved description of each disk that the node knows. The key is the name of the file that
+    /// stores the description.
     cache: Mutex<BTreeMap<String, CachedRecord>>,
 }
 
-/// A disk that the node has a record of.
+/// A disk that the driver has used on this node, with the description that the node has saved of
+/// that disk.
 #[derive(Clone)]
 pub(crate) struct KnownDisk {
-    /// The ID of the disk, or `_` and the name of its pool if the disk has no ID yet.
+    /// The ID of the disk. For a disk that has no ID yet, the value is an underscore followed by
+    /// the pool's name, such as `_default`.
     pub(crate) id: String,
     pub(crate) record: Arc<DiskRecord>,
 }
@@ -63,10 +70,12 @@ pub(crate) struct KnownDisk {
 /// The states of the images of a disk. Each key is `volumes/NAME` or `snapshots/NAME`.
 pub(crate) type ImageStates = BTreeMap<String, ImageState>;
 
-/// The node's record of one disk: where the disk was mounted, its generation, and its images.
+/// The description of one disk that the node saves outside that disk: where the disk was mounted,
+/// its change counter, and its list of images. With this description, the driver detects a missing
+/// disk or an outdated copy.
 ///
-/// Versions before 0.2.0 ignore `mount_point` and all later fields, and remove these fields when
-/// they write the record.
+/// Driver versions before 0.2.0 ignore `mount_point` and all later fields, and drop these fields
+/// when they save the description.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct DiskRecord {
     pub(crate) node: String,
@@ -89,75 +98,88 @@ pub(crate) struct DiskRecord {
     /// The mount point of the filesystem that contained the pool's directory.
     #[serde(default)]
     pub(crate) mount_point: Option<PathBuf>,
-    /// The last generation number that the driver has written to the disk.
+    /// The last value that the driver has written to the disk's change counter. A copy of the disk
+    /// with a lower counter is outdated.
     #[serde(default)]
     pub(crate) generation: u64,
-    /// The creation time and inode number of the disk's generation file. A file-by-file copy of the
-    /// disk has other values.
+    /// The creation time and inode number of the file `generation` on the disk. Both values differ
+    /// in a file-by-file copy of the disk, so the driver can recognize a copy.
     #[serde(default, rename = "birth")]
     pub(crate) generation_file: Option<FileIdentity>,
-    /// The state of each image on the disk, or `None` if an earlier version has written the record.
+    /// The state of each image on the disk, or `None` if the disk was last used by an old driver
+    /// version, which saved no list of images.
     #[serde(default)]
     pub(crate) images: Option<ImageStates>,
     /// The last known state of each image that somebody other than the driver has removed or
     /// damaged.
     #[serde(default)]
     pub(crate) missing: ImageStates,
-    /// The keys of the idle images that another process has replaced or truncated, so that a restore
-    /// may still be running.
+    /// The images that another process, such as a backup tool, has replaced or truncated while no
+    /// pod used them. That process may still be writing them. Each entry has the form
+    /// `volumes/pvc-1`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) rewritten: BTreeSet<String>,
 }
 
-/// The operator's permission, given with `confirm-disk`, for a pool to use its current directory.
+/// The operator's approval for a pool to use the current contents of its directory, for example a
+/// restored backup. The command `confirm-disk` saves this value for the driver.
 ///
-/// The fields identify the contents that the operator has seen, so the confirmation does not apply
-/// to another disk that is mounted later.
+/// The fields identify the contents that the operator has seen, so the approval does not apply to
+/// another disk that is mounted later.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Confirmation {
     #[serde(rename = "place")]
     pub(crate) path_on_disk: PathBuf,
-    /// The ID of the confirmed disk, or `None` if the disk has no ID.
+    /// The ID of the disk that the operator has approved with `confirm-disk`, or `None` if that
+    /// disk has no ID.
     pub(crate) disk: Option<String>,
-    /// The generation number of the confirmed disk, and the identity of its generation file.
+    /// The change counter of the disk that the operator has approved, and the creation time and
+    /// inode number of the counter's file. The value is `None` if the disk has no counter.
     pub(crate) generation: Option<(u64, FileIdentity)>,
 }
 
-/// The list of pools that have a fault or may need `confirm-disk`.
+/// The pools that the driver cannot use, or whose real disk may not be mounted yet.
 ///
-/// The driver saves this list for commands, because a faulty pool may have no disk record.
+/// The driver saves this list in a file, so that CLI commands such as `confirm-disk` also find a
+/// pool that has never been usable.
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct FaultyPools {
     pub(crate) node: String,
     pub(crate) pools: Vec<PoolSetting>,
 }
 
-/// A disk record in memory, with the version of the file that stores the record.
+/// The in-memory copy of the node's description of one disk, with the inode number and change time
+/// of the file that stores the description.
 struct CachedRecord {
     record: Arc<DiskRecord>,
-    /// The version of the record's file, or `None` if the record has not been saved to a file.
+    /// The inode number and change time of the file when it was last read or written, or `None` if
+    /// the cached content has not been saved to the file yet.
     file_version: Option<FileVersion>,
 }
 
 impl DiskRecord {
-    /// Returns the key and state of each image in this record, including the missing images.
+    /// Returns the name (such as `volumes/pvc-1`) and the saved state of each image of this disk,
+    /// including the images whose files somebody has removed or damaged.
     pub(crate) fn all_images(&self) -> impl Iterator<Item = (&String, &ImageState)> {
         self.images.iter().flatten().chain(&self.missing)
     }
 
-    /// Returns the recorded state of an image, such as `volumes/pvc-1`, even if it is missing.
+    /// Returns the state that the node has saved for an image of this disk, even if the image's
+    /// files have since been removed. `key` has the form `volumes/pvc-1`. Returns `None` for an
+    /// unknown image.
     pub(crate) fn image_state(&self, key: &str) -> Option<ImageState> {
         self.images.as_ref()?.get(key).or(self.missing.get(key)).copied()
     }
 
-    /// Returns whether a location has the same filesystem ID and path as the recorded disk.
+    /// Returns whether `location` has the same filesystem ID and the same path that the node has
+    /// saved for this disk.
     pub(crate) fn is_at(&self, location: &DirLocation) -> bool {
         self.path_on_disk == location.path_on_disk
             && self.filesystem_id.is_none_or(|id| id == location.filesystem_id)
     }
 
-    /// Returns whether the recorded disk is unmounted, so that the pool's directory is now on the
-    /// filesystem below the disk's mount point. `location` is the directory's current location.
+    /// Returns whether this disk is no longer mounted at its saved mount point. `location` says on
+    /// which filesystem the pool's directory is now.
     pub(crate) fn is_unmounted(&self, location: &DirLocation) -> bool {
         if let Some(mount_point) = &self.mount_point
             && let Some(dirs_without_mount) = &location.dirs_below_mount_point
@@ -171,10 +193,11 @@ impl DiskRecord {
 }
 
 impl Confirmation {
-    /// Returns whether this saved confirmation still matches the `current` contents of the pool.
+    /// Returns whether the disk that the operator has approved with `confirm-disk` (`self`) is
+    /// still the disk in the pool's directory (`current`).
     ///
-    /// The generation number may have increased, because an open pool keeps advancing its
-    /// generation while the operator reads the plan.
+    /// The disk's change counter may be higher now, because the driver can keep using the pool
+    /// while the command waits for the operator to type "yes".
     pub(crate) fn applies_to(&self, current: &Self) -> bool {
         let is_same_file = match (self.generation, current.generation) {
             (Some((number, file)), Some((current_number, current_file))) => {
@@ -188,7 +211,8 @@ impl Confirmation {
 }
 
 impl RecordStore {
-    /// Loads the disk records of the driver whose socket is in `socket_dir`.
+    /// Loads the descriptions that a driver has saved of its disks. `socket_dir` is the directory
+    /// of that driver's socket.
     pub(crate) fn load(socket_dir: &Path) -> Self {
         let dir = socket_dir.join("disks");
         let files_enabled = AtomicBool::new(!is_absent(&dir));
@@ -197,10 +221,11 @@ impl RecordStore {
         records
     }
 
-    /// Saves all disk records to files, now and after each later change.
+    /// Starts saving the descriptions of the node's disks to files, now and after each later
+    /// change. Before this call, the descriptions exist only in memory.
     ///
-    /// Under a kubelet, which gives each driver its own directory, the driver calls this at
-    /// startup. Elsewhere, the driver calls this when the first image or fault appears.
+    /// Under a kubelet, which gives each driver its own directory, the driver calls this function
+    /// at startup. Elsewhere, the driver calls it when the first image is created or a pool fails.
     pub(crate) fn enable_files(&self) {
         let was_enabled = self.files_enabled.swap(true, Ordering::SeqCst);
         if was_enabled {
@@ -211,8 +236,9 @@ impl RecordStore {
         }
     }
 
-    /// Imports the disk record of an earlier driver version, and removes the records of empty disks
-    /// whose directories are not in `pool_dirs`.
+    /// Updates the node's saved list of disks at startup. Adds the disk that an old driver version
+    /// has used, and removes each disk that has no images and whose directory is not in
+    /// `pool_dirs`.
     pub(crate) fn migrate_and_prune(&self, node: &str, pool_dirs: &[&Path]) {
         self.import_legacy_file(node);
         for KnownDisk { id, record } in self.all() {
@@ -222,9 +248,11 @@ impl RecordStore {
         }
     }
 
-    /// Updates the cache with the record files that other processes have changed or deleted.
+    /// Reads the files that describe the node's disks again, if another process has changed or
+    /// deleted them.
     ///
-    /// Deleting a record file by hand has the same effect as `forget-disk`.
+    /// Deleting the file of a disk by hand has the same effect as the command `forget-disk`: the
+    /// disk's volumes count as deleted.
     pub(crate) fn reload(&self) {
         let mut cache = self.cache.lock();
         let files = match self.dir.read_dir() {
@@ -259,7 +287,8 @@ impl RecordStore {
         });
     }
 
-    /// Returns all disks that the node has a record of. The result comes from memory, without I/O.
+    /// Returns all disks that the node remembers, whether or not they are mounted now. The result
+    /// comes from memory, without I/O.
     pub(crate) fn all(&self) -> Vec<KnownDisk> {
         let cache = self.cache.lock();
         cache
@@ -268,13 +297,15 @@ impl RecordStore {
             .collect()
     }
 
-    /// Returns whether the current record of a disk has been saved to its file.
+    /// Returns whether the node's latest description of a disk has been saved to a file, and does
+    /// not exist only in memory. If `disk_id` is `None`, the pool's name identifies the disk.
     pub(crate) fn is_saved(&self, disk_id: Option<&str>, pool: &str) -> bool {
         let name = record_file_name(disk_id, pool);
         self.cache.lock().get(&name).is_some_and(|cached| cached.file_version.is_some())
     }
 
-    /// Stores the record of a disk in memory and in its file. A failure to save is only logged.
+    /// Stores the node's description of a disk in memory and in a file. A failure to write the file
+    /// is only logged.
     pub(crate) fn write(&self, disk_id: Option<&str>, record: DiskRecord) {
         if record.has_images {
             self.enable_files();
@@ -296,7 +327,8 @@ impl RecordStore {
         }
     }
 
-    /// Removes the record of a disk that is empty, or whose images are now in another disk record.
+    /// Removes a disk from the node's saved list of disks. Call this only if the disk has no
+    /// images, or if all its images are now listed under another disk ID.
     pub(crate) fn retire(&self, disk_id: &str, record: &DiskRecord) {
         let mut cache = self.cache.lock();
         cache.remove(disk_id);
@@ -308,8 +340,8 @@ impl RecordStore {
         log_failure(&self.dir, remove_if_exists(&self.dir.join(disk_id)));
     }
 
-    /// Removes the record of a disk and marks the disk as forgotten, so that its volumes count as
-    /// deleted. A running driver notices the change.
+    /// Removes a disk from the node's saved list of disks, and creates a file which says that the
+    /// disk's volumes count as deleted. A running driver notices the change.
     pub(crate) fn forget(&self, disk_id: &str) -> io::Result<()> {
         let record = self.cache.lock().remove(disk_id).map(|cached| cached.record);
         let legacy_text = fs::read_to_string(self.legacy_file()).unwrap_or_default();
@@ -324,12 +356,14 @@ impl RecordStore {
         remove_if_exists(&self.dir.join(disk_id))
     }
 
-    /// Returns whether a disk is marked as forgotten, so that its volumes count as deleted.
+    /// Returns whether the node has given up a disk, for example after the command `forget-disk`,
+    /// so that the disk's volumes count as deleted.
     pub(crate) fn is_forgotten(&self, disk_id: &str) -> bool {
         is_present(&self.forgotten_file(disk_id))
     }
 
-    /// Saves the result of `confirm-disk` for a pool, for the driver to read.
+    /// Saves a file which tells the driver that the operator has approved the current contents of a
+    /// pool's directory with the command `confirm-disk`.
     pub(crate) fn save_confirmation(
         &self,
         pool: &str,
@@ -338,18 +372,21 @@ impl RecordStore {
         save_file(&self.confirmation_file(pool), &serde_json::to_vec(confirmation)?)
     }
 
-    /// Reads the confirmation that `confirm-disk` has saved for a pool, if there is one.
+    /// Reads the operator's approval of a pool's disk, which the command `confirm-disk` has saved
+    /// in a file. Returns `None` if that file does not exist or cannot be read.
     pub(crate) fn confirmation(&self, pool: &str) -> Option<Confirmation> {
         let text = fs::read(self.confirmation_file(pool)).ok()?;
         serde_json::from_slice(&text).ok()
     }
 
-    /// Removes the saved confirmation of a pool, because each confirmation applies only once.
+    /// Removes the file that the command `confirm-disk` has saved for a pool, because the
+    /// operator's approval of a disk applies only once.
     pub(crate) fn remove_confirmation(&self, pool: &str) {
         log_failure(&self.dir, remove_if_exists(&self.confirmation_file(pool)));
     }
 
-    /// Reads the list of faulty pools that the driver has saved, if there is one.
+    /// Reads the list of faulty pools that the driver has saved in a file. Returns `None` if that
+    /// file does not exist or cannot be read.
     pub(crate) fn faulty_pools(&self) -> Option<FaultyPools> {
         let text = fs::read(self.dir.join(FAULTY_POOLS_FILE)).ok()?;
         serde_json::from_slice(&text).ok()
@@ -368,8 +405,8 @@ impl RecordStore {
         }
     }
 
-    /// Creates a disk record from the file of a driver version without pools, unless a record for
-    /// the same directory already exists.
+    /// Adds the disk that an old driver version has noted in the file `place-of-volumes` to the
+    /// node's list of disks. Does nothing if the list already has that disk.
     fn import_legacy_file(&self, node: &str) {
         let legacy_text = fs::read_to_string(self.legacy_file()).unwrap_or_default();
         let Some((dir, path_on_disk)) = legacy_text.split_once('\n') else { return };
@@ -392,8 +429,9 @@ impl RecordStore {
         self.write(None, record);
     }
 
-    /// Writes the file for driver versions without pools from the record of the default pool.
-    /// Removes that file if the default pool has no images.
+    /// Writes the file `place-of-volumes`, from which an old driver version learns after a rollback
+    /// which disk has its volumes. `record` describes the disk of the default pool. Removes the
+    /// file if that disk has no images.
     fn update_legacy_file(&self, record: &DiskRecord) {
         let file = self.legacy_file();
         if !record.has_images {
@@ -407,7 +445,8 @@ impl RecordStore {
         }
     }
 
-    /// Writes a cached record to the file `name`, unless records are kept only in memory.
+    /// Writes the node's description of a disk to the file `name`. Does nothing until
+    /// [`enable_files`](Self::enable_files) has turned saving on.
     fn save_record(&self, name: &str, cached: &mut CachedRecord) -> io::Result<()> {
         if self.files_enabled.load(Ordering::SeqCst) {
             let file = self.dir.join(name);
@@ -417,7 +456,8 @@ impl RecordStore {
         Ok(())
     }
 
-    /// Creates the file that marks a disk as forgotten. Does nothing for a disk that has no ID.
+    /// Creates the empty file `.forgotten-DISK_ID`, which says that the volumes of this disk count
+    /// as deleted. Does nothing if `disk_id` is not a valid disk ID.
     fn mark_forgotten(&self, disk_id: &str) -> io::Result<()> {
         if is_disk_id(disk_id) { save_file(&self.forgotten_file(disk_id), b"") } else { Ok(()) }
     }
@@ -435,7 +475,8 @@ impl RecordStore {
     }
 }
 
-/// Returns the file name of a disk record: the disk ID, or `_POOL` if the disk has no ID.
+/// Returns the name of the file in which the node describes a disk. The name is the disk ID, or an
+/// underscore and the pool's name if the disk has no ID.
 fn record_file_name(disk_id: Option<&str>, pool: &str) -> String {
     match disk_id {
         Some(disk_id) => disk_id.to_owned(),
@@ -464,7 +505,8 @@ fn remove_if_exists(file: &Path) -> io::Result<()> {
     }
 }
 
-/// Logs a warning if a record file could not be updated.
+/// Logs a warning if `result` is an error from updating a file in which the node describes its
+/// disks.
 ///
 /// The error is not returned, because volumes must also work while the kubelet's disk is full.
 fn log_failure(file: &Path, result: io::Result<()>) {

@@ -1,5 +1,9 @@
 //! Decides whether a pool may use the contents of its directory. This module does no I/O.
 //!
+//! A *disk record* is the description of a disk that the node saves next to the driver's socket,
+//! including the list of the disk's images. The *generation* is a change counter on the disk, which
+//! is lower in an outdated copy. A *named pool* is a pool from `--pool`.
+//!
 //! The first matching row counts, and each refusal names the step that resolves it.
 //!
 //! | the directory | verdict |
@@ -20,16 +24,19 @@ use super::records::{DiskRecord, KnownDisk};
 use crate::image_id::is_disk_id;
 use crate::images::ImageState;
 
-/// The decision whether a pool may use its directory. Each refusal has a reason for the operator.
+/// The decision whether a pool may use the disk that is in its directory now. Each variant that
+/// rejects the disk contains a message for the operator.
 #[derive(Debug, PartialEq)]
 pub(crate) enum DiskVerdict {
-    /// The directory has the right disk, a complete and current copy of that disk, or a disk that
-    /// is new to this node.
+    /// The pool may use its directory. The directory has the same disk as before, a complete and
+    /// up-to-date copy of that disk, or a disk that is new to this node.
     Accepted,
-    /// The directory has a different disk with the ID of a known disk, as happens with a cloned VM.
-    /// The pool may use the disk after giving it a new ID.
+    /// The pool's directory has a new disk whose ID equals the ID of another disk of this node, as
+    /// happens with the disk of a cloned VM. The pool may use the new disk after giving it a new
+    /// ID.
     Cloned,
-    /// This node has never had the pool. That is not a fault.
+    /// The pool is configured, but this node has never had a disk for it. That is not a fault,
+    /// because a pool may exist on only some nodes. The value is the message for the operator.
     Absent(String),
     /// The pool's disk is not mounted, or the pool's directory was moved.
     Missing(String),
@@ -37,7 +44,7 @@ pub(crate) enum DiskVerdict {
     Stale(String),
 }
 
-/// A recorded disk that a pool is waiting for.
+/// A disk that a pool has used before, but that is not in the pool's directory now.
 struct MissingDisk<'a> {
     id: &'a str,
     /// The message that tells the operator what has happened to the disk.
@@ -88,8 +95,9 @@ pub(crate) fn decide(observed: &DiskObservation) -> DiskVerdict {
     DiskVerdict::Accepted
 }
 
-/// Returns a recorded disk that the pool must wait for, or `None` if the directory's current
-/// contents can replace at least one of the disks that were used in this directory.
+/// Returns a disk that the pool has used before and that is missing now, so that the pool must not
+/// be used. Returns `None` if the directory has one of the pool's earlier disks or a valid
+/// replacement, or if the pool has had no disk before.
 fn find_missing_disk(observed: &DiskObservation) -> Option<MissingDisk<'_>> {
     // A disk that never had an image counts only if no disk in this directory had an image.
     let dir_had_images = observed.disks_recorded_for_dir().any(|disk| disk.record.has_images);
@@ -104,8 +112,9 @@ fn find_missing_disk(observed: &DiskObservation) -> Option<MissingDisk<'_>> {
     missing_disks.into_iter().max_by_key(|disk| observed.has_disk_id(disk.id))
 }
 
-/// Returns why a recorded disk counts as missing from the pool's directory, or `None` if the
-/// directory has this disk or an acceptable replacement.
+/// Returns a message that explains why `disk`, which the pool has used before, counts as missing.
+/// Returns `None` if the pool's directory has this disk, or a disk that may replace it, such as a
+/// blank disk at the same mount point.
 fn missing_disk_reason(observed: &DiskObservation, disk: &KnownDisk) -> Option<String> {
     let record = &disk.record;
     let dir = record.dir.display();
@@ -142,7 +151,8 @@ fn missing_disk_reason(observed: &DiskObservation, disk: &KnownDisk) -> Option<S
     (is_hidden || is_unmounted).then_some(unmounted_reason)
 }
 
-/// Returns whether the directory has a different disk that only shares its ID with a recorded disk.
+/// Returns whether the disk in the pool's directory is another disk than the one that `record`
+/// describes, although both have the same disk ID. This happens with the disk of a cloned VM.
 fn is_cloned_disk(observed: &DiskObservation, record: &DiskRecord) -> bool {
     let Some(recorded_images) = &record.images else { return false };
     // An empty directory counts only if it is a block-level copy. Any other empty directory may be
@@ -154,8 +164,8 @@ fn is_cloned_disk(observed: &DiskObservation, record: &DiskRecord) -> bool {
         && (!observed.has_no_images() || is_empty_clone)
 }
 
-/// Returns why the directory may lack data that the recorded disk has, or `None` if the directory
-/// is up to date.
+/// Returns a message that explains why the pool's directory may be an outdated copy of the pool's
+/// disk, or `None` if the directory is up to date.
 fn stale_copy_reason(observed: &DiskObservation) -> Option<String> {
     if let Some(generation) = &observed.generation
         && !observed.has_disk_id(&generation.disk)
@@ -194,7 +204,8 @@ fn stale_copy_reason(observed: &DiskObservation) -> Option<String> {
     })
 }
 
-/// Returns the message for a copy of a disk that may or may not be outdated.
+/// Appends "so the driver cannot tell whether it is up to date" to `cause`, which describes a
+/// problem with a copy of a disk.
 fn uncertain_reason(cause: &str) -> String {
     format!("{cause}, so the driver cannot tell whether it is up to date")
 }
@@ -213,7 +224,8 @@ mod tests {
     const IMAGE_KEY: &str = "volumes/one";
     const IDLE: ImageState = ImageState::Idle(4096, 100);
 
-    /// Returns the record of a disk that is mounted at `/mnt/fast` and has one idle volume.
+    /// Returns the node's saved description of an example disk, which is mounted at `/mnt/fast` and
+    /// has one volume that is not attached.
     fn example_record() -> DiskRecord {
         DiskRecord {
             dir: "/mnt/fast".into(),
@@ -228,8 +240,9 @@ mod tests {
         }
     }
 
-    /// Applies changes to a directory that matches its disk record, and returns the name of the
-    /// resulting verdict.
+    /// Starts with a pool whose directory has exactly the disk that the node expects, and applies
+    /// `changes`. Returns the driver's decision about the directory as a word, such as "accepted"
+    /// or "missing".
     fn verdict_after(changes: &[Change]) -> &'static str {
         let generation = Generation {
             disk: DISK_ID.into(),
@@ -271,7 +284,8 @@ mod tests {
         observed.location.as_mut().unwrap()
     }
 
-    /// A function that changes the observed directory or the disk record for one test case.
+    /// A function that changes the input of one row of the test table: either the contents of the
+    /// pool's directory, or the node's saved description of the disk.
     type Change = fn(&mut DiskObservation, &mut Option<DiskRecord>);
 
     // These changes affect the contents of the directory.

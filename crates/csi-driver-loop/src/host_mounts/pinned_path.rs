@@ -22,13 +22,13 @@ static PROC_FD_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     Path::new("/proc").join(fs::read_link("/proc/self").unwrap_or("self".into())).join("fd")
 });
 
-/// A path relative to an open directory, which stays on that directory's disk after an unmount.
+/// A path that starts at an open file descriptor of a directory, such as `/proc/7/fd/12/volumes`.
+/// The path keeps pointing to the same disk, even if that disk is unmounted lazily.
 ///
-/// A call that has begun on a disk therefore ends on the same disk, and never writes into the empty
-/// mount point.
+/// A CSI call that has begun on a disk therefore ends on the same disk, and never writes into the
+/// empty mount point.
 ///
-/// The path leads through `/proc`. Do not canonicalize the path, and use
-/// [`display_path`](Self::display_path) in messages.
+/// Do not canonicalize the path, and use [`display_path`](Self::display_path) in messages.
 #[derive(Clone)]
 pub(crate) struct PinnedPath {
     /// The open directory or file at which the path starts.
@@ -40,7 +40,8 @@ pub(crate) struct PinnedPath {
 }
 
 impl PinnedPath {
-    /// Creates the path of an open directory or file. Messages show `display_path` instead.
+    /// Creates the path `/proc/PID/fd/N` for an open directory or file. Messages show
+    /// `display_path` instead.
     pub(crate) fn new(handle: File, display_path: &Path) -> Self {
         let proc_path = PROC_FD_DIR.join(handle.as_raw_fd().to_string());
         Self { handle: Arc::new(handle), proc_path, display_path: display_path.to_owned() }

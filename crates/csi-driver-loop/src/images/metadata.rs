@@ -17,8 +17,8 @@ use crate::filesystem::FsType;
 pub(crate) struct ImageMetadata {
     /// The filesystem in the image, or `None` for a raw block volume.
     pub(crate) fs: Option<FsType>,
-    /// The size in bytes below which the image file counts as incomplete. Earlier versions do not
-    /// write or update this field.
+    /// The expected size of the image file in bytes. A shorter file counts as truncated. Earlier
+    /// driver versions do not write or update this field, so the file may be longer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) min_size: Option<u64>,
     /// Whether the volume was created for ReadWriteOncePod.
@@ -36,8 +36,9 @@ pub(crate) struct ImageMetadata {
     pub(crate) source: Option<ImageSource>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) created: Option<SystemTime>,
-    /// The number of bytes that driver versions before 0.2.0 reserve for this image's shared
-    /// blocks. The driver still writes this field, so that a rollback is safe.
+    /// The free space in bytes that driver versions before 0.2.0 keep reserved because this image
+    /// shares disk blocks with its source. The current version still writes this field, so that a
+    /// rollback is safe.
     #[serde(default)]
     pub(crate) reserved: u64,
     /// Whether the volume was created as a raw block volume, and its user has since formatted it.
@@ -49,10 +50,11 @@ pub(crate) struct ImageMetadata {
     /// The disk ID in the image's CSI ID, or `None` if the image was created in the default pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) disk: Option<String>,
-    /// The name of the original image from which this image descends through reflinks.
+    /// The name of the first image in the chain of reflink copies that has led to this image, or
+    /// `None` if this image is not a reflink copy.
     ///
-    /// The original and all its descendants form a *family*, whose members may share disk blocks.
-    /// The original itself has `None`.
+    /// That first image and all its direct and indirect reflink copies may share disk blocks. The
+    /// code calls this group a *family*.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) family: Option<String>,
     /// The PVC or VolumeSnapshot that the image was created for, as `namespace/name`.
@@ -80,8 +82,9 @@ impl ImageMetadata {
         self.family = Some(source.metadata.family(&source.name).to_owned());
     }
 
-    /// Returns the name of the image's family, which is the group of images that may share disk
-    /// blocks with this image. `own_name` is the name of this image.
+    /// Returns a name that is the same for all images that may share disk blocks through reflinks:
+    /// the name of the first image that the others were copied from. `own_name` is the name of this
+    /// image.
     pub(crate) fn family<'a>(&'a self, own_name: &'a str) -> &'a str {
         if let Some(family) = &self.family {
             return family;

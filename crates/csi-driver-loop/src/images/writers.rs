@@ -7,12 +7,14 @@ use std::path::Path;
 
 use rustix::fs::fstatfs;
 
-/// The `fcntl` command that chooses the signal for a broken lease, from `<fcntl.h>`.
+/// The `fcntl` command that chooses which signal the holder of a file lease gets when another
+/// process opens the file. The value is from `<fcntl.h>`.
 const F_SETSIG: libc::c_int = 10;
 /// The `statfs` magic numbers of NFS, CIFS and SMB2.
 ///
-/// On these filesystems, a refused lease does not prove that a file has a writer. The kernel also
-/// refuses a lease if the server has granted none.
+/// The driver detects writers of a file by requesting a read lease (`F_SETLEASE`). That does not
+/// work on these filesystems, where the kernel may also refuse the lease for a file without
+/// writers.
 const NETWORK_FILESYSTEMS: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
 
 /// Returns whether a process or a loop device has an image file open for writing.

@@ -29,13 +29,14 @@ pub(crate) fn is_turned_off(device: LoopDevice) -> bool {
     is_zero(device, DISCARD_LIMIT_FILE) && !is_zero(device, "queue/discard_max_hw_bytes")
 }
 
-/// Turns discards on again for a free loop device, by removing the device and creating it again.
+/// Turns discards on again for a loop device that has no file attached, by removing the device and
+/// creating it again.
 ///
-/// Newer kernels keep the limit of 0 for the next image, whichever program attaches that image, and
-/// accept no other limit.
+/// Newer kernels offer no other way: once `discard_max_bytes` is 0, they accept no other value, and
+/// keep the 0 for the next file that any program attaches.
 ///
-/// If other software takes the device before it is replaced, that software gets no discards. This
-/// also applies to an earlier version of the driver after a rollback.
+/// If another program takes the device before this function has replaced it, that program gets no
+/// discards. This also applies to an earlier version of the driver after a rollback.
 pub(crate) fn restore(device: LoopDevice) {
     for attempt in 1..=10 {
         if !device.is_free() || !is_turned_off(device) {

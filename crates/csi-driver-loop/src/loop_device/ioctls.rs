@@ -23,8 +23,8 @@ use rustix::ioctl::{Getter, Ioctl, IoctlOutput, Opcode, ioctl};
 
 use super::{FileId, LoopDevice};
 
-/// How often the driver tries to attach an image. Other programs and other calls compete for the
-/// same free loop device.
+/// The maximum number of attempts to attach an image to a loop device. An attempt fails if another
+/// program or another CSI call takes the same free device first.
 const ATTACH_ATTEMPTS: u64 = 200;
 
 /// The settings with which an image is attached to a loop device.
@@ -44,8 +44,8 @@ enum LoopRequest {
     Configure(Box<loop_config>),
 }
 
-/// Attaches an image to a free loop device, and returns the device and a read-only file for the
-/// device. Retries if another program takes the free device first.
+/// Attaches an image to a free loop device, and returns the device and a read-only handle to
+/// `/dev/loopN`. Retries if another program takes the free device first.
 pub(super) fn attach(
     image: &File,
     display_path: &Path,

@@ -1,4 +1,9 @@
-//! Commits changes of a pool's images to the generation on the disk and to the node's disk record.
+//! Saves (*commits*) changes of a pool's images to the generation on the disk and to the node's
+//! disk record.
+//!
+//! A *disk record* is the description of a disk that the node saves next to the driver's socket,
+//! including the list of the disk's images. The *generation* is a change counter on the disk, which
+//! is lower in an outdated copy.
 //!
 //! A commit has three steps, which run under one lock:
 //!
@@ -27,12 +32,15 @@ use crate::images::{ImageKind, ImageState};
 use crate::space::LedgerAccount;
 use crate::space::needs::total_need;
 
-/// How often the disk's generation advances while pods write to its volumes.
+/// How often the driver increments the change counter on a disk while pods write to the disk's
+/// volumes.
 ///
-/// The driver can mistake a block-level copy for the disk only if the copy is younger than this.
+/// The driver recognizes an outdated copy of a disk by its lower counter. A block-level copy that
+/// lacks only the writes of the last interval can stay undetected.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The disk ID and the generation of an open pool, and the disk record that was last committed.
+/// The ID and the change counter of a pool's disk, and the description of that disk that the node
+/// has last saved. The driver uses these values to notice that the disk was replaced.
 pub(crate) struct DiskIdentity {
     /// The ID in the pool's `disk-id` file. The cell stays empty while that file cannot be written
     /// because the disk is full or read-only.
@@ -40,25 +48,31 @@ pub(crate) struct DiskIdentity {
     /// The disk ID that was found when the pool was opened. The driver writes this ID again if the
     /// `disk-id` file is lost.
     observed_disk_id: Option<String>,
-    /// The content of the pool's generation file, or `None` if there is no such file. The value has
-    /// its own lock, so that calls can read it without waiting for a commit.
+    /// The disk's change counter as stored in the pool's file `generation`, or `None` if that file
+    /// does not exist. The value has its own lock, so that CSI calls can read it while another
+    /// thread is saving the pool's state.
     generation: Mutex<Option<Generation>>,
     is_tentative: AtomicBool,
     is_closed: AtomicBool,
-    /// The state of the last commit. This lock is held while the disk and the record are written.
+    /// The state of the pool that the driver has last saved. This lock is held while the driver
+    /// updates the disk's change counter and the node's description of the disk.
     last_commit: Mutex<LastCommit>,
 }
 
-/// The disk record that was last committed, and the counters that show when a new commit is needed.
+/// The description of a pool's disk that the driver has last saved on the node, and the counters
+/// that show whether the pool has changed since.
 struct LastCommit {
     record: DiskRecord,
-    /// The version of the image index at the last commit, or `None` before the first commit.
+    /// The version number that the in-memory list of images had when the driver last saved the
+    /// pool's state, or `None` if the state has not been saved yet.
     index_version: Option<u64>,
-    /// The number of changes in the image index at the last commit.
+    /// How many times an image had been created, deleted, expanded, attached or detached when the
+    /// driver last saved the pool's state.
     change_count: u64,
-    /// The time at which the disk's generation last advanced.
+    /// The time at which the driver last incremented the change counter on the disk.
     advanced_at: Instant,
-    /// Whether a pod has written to a volume since the disk's generation last advanced.
+    /// Whether a pod has written to a volume since the driver last incremented the change counter
+    /// on the disk.
     has_new_writes: bool,
 }
 
@@ -99,21 +113,23 @@ impl DiskIdentity {
         }
     }
 
-    /// Returns the ID of the pool's disk, or `None` while a full or read-only disk cannot get an
-    /// ID.
+    /// Returns the ID of the pool's disk, or `None` if the driver could not write an ID yet because
+    /// the disk is full or read-only.
     pub(crate) fn disk_id(&self) -> Option<&str> {
         self.disk_id.get().map(String::as_str)
     }
 
-    /// Returns whether the pool has never had an image, and its directory may only be the mount
-    /// point of a disk that is not mounted yet. That disk could have the node's volumes.
+    /// Returns whether the pool's real disk, which could have existing volumes, may not be mounted
+    /// yet. This is true if the pool was started in an empty directory that could be a mount point,
+    /// and has never had an image.
     pub(crate) fn is_tentative(&self) -> bool {
         self.is_tentative.load(Ordering::SeqCst)
     }
 }
 
 impl OpenPool {
-    /// Returns whether this pool uses the given recorded disk.
+    /// Returns whether `disk`, one of the disks that the node remembers, is the disk that this pool
+    /// uses now.
     pub(crate) fn uses_disk(&self, disk: &KnownDisk) -> bool {
         if is_disk_id(&disk.id) {
             self.identity.disk_id() == Some(&disk.id)
@@ -122,10 +138,12 @@ impl OpenPool {
         }
     }
 
-    /// Returns whether the pool is still open, and its directory still has the same, working disk.
+    /// Returns whether CSI calls may still use this pool: the driver has not closed it, and its
+    /// directory still has the same, working disk.
     ///
     /// The result is false if the disk was unmounted or replaced, if a backup was unpacked over the
-    /// pool, or if a sync has failed. The pool's thread then has to check the disk again.
+    /// pool, or if an `fsync` has failed. The driver then has to check the disk and open the pool
+    /// again.
     pub(crate) fn is_still_valid(&self) -> Result<bool, Status> {
         if self.identity.is_closed.load(Ordering::SeqCst) {
             return Ok(false);
@@ -138,19 +156,26 @@ impl OpenPool {
         self.is_disk_unchanged()
     }
 
-    /// Fails with UNAVAILABLE if the pool is closed, or if its disk has failed or changed.
+    /// Fails with UNAVAILABLE if the driver has stopped using this pool, or if the pool's disk has
+    /// failed or was replaced.
     pub(crate) fn check_still_valid(&self) -> Result<(), Status> {
         if self.is_still_valid()? { Ok(()) } else { Err(self.disk_changed_error()) }
     }
 
-    /// Writes the current state of the images to the disk's generation and the node's disk record.
-    /// A change to an image counts as done only after this function succeeds.
+    /// Saves the current state of the pool's images. If images have changed, the function
+    /// increments the change counter on the disk. It then updates the node's saved list of the
+    /// disk's images.
+    ///
+    /// A CSI call may report a change to an image as done only after this function has succeeded.
     pub(crate) fn commit(&self) -> Result<(), Status> {
         self.commit_locked(&mut self.identity.last_commit.lock(), false)
     }
 
-    /// Commits the state of the images, and also advances the generation once a minute while pods
-    /// write. `has_writes` says whether a pod has written since the last call.
+    /// Saves the state of the pool's images like [`commit`](Self::commit). While pods write to
+    /// volumes, the function also increments the disk's change counter once a minute, so that older
+    /// copies of the disk can be recognized.
+    ///
+    /// `has_writes` says whether a pod has written since this function last ran.
     pub(super) fn checkpoint(&self, has_writes: bool) -> Result<(), Status> {
         let mut last_commit = self.identity.last_commit.lock();
         // If no volume is attached now, the release of the last volume has recorded these writes.
@@ -161,10 +186,11 @@ impl OpenPool {
         self.commit_locked(&mut last_commit, is_due)
     }
 
-    /// Makes the first commit of a newly opened pool, which records its directory as the current
-    /// disk. If the directory is a copy, the copy's source counts as outdated from now on.
+    /// Saves on the node that the disk in a newly opened pool is now the current disk. If that disk
+    /// is a copy, the driver rejects the original as outdated from now on.
     ///
-    /// The function also removes older records of this directory that are no longer needed.
+    /// The function also removes earlier disks of the same directory from the node's list of disks,
+    /// if they had no images or if the new disk has all their images.
     pub(super) fn adopt_disk(&self, observed: &DiskObservation) -> Result<(), Status> {
         match read_disk_id(&self.dir)? {
             Some(id) => _ = self.identity.disk_id.set(id),
@@ -196,8 +222,9 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Closes the pool, so that its disk record no longer changes. Calls that are still running
-    /// fail with UNAVAILABLE.
+    /// Stops using the pool, for example because its disk has failed or was unmounted. The node's
+    /// saved description of the disk no longer changes, and CSI calls that are still running fail
+    /// with UNAVAILABLE.
     pub(crate) fn close(&self) {
         let mut last_commit = self.identity.last_commit.lock();
         let was_closed = self.identity.is_closed.swap(true, Ordering::SeqCst);
@@ -216,8 +243,8 @@ impl OpenPool {
         }
     }
 
-    /// Writes the pool's `disk-id` file, with the disk's earlier ID or a new ID. After a failure,
-    /// the next poll of the pool tries again.
+    /// Writes the pool's file `disk-id`, with the ID that the disk had before, or with a new ID if
+    /// it had none. After a failure, the next periodic check of the pool tries again.
     pub(super) fn write_disk_id(&self) {
         let id = self.identity.observed_disk_id.clone().unwrap_or_else(|| new_disk_id(&self.name));
         match write_disk_id(&self.dir, &id) {
@@ -231,9 +258,11 @@ impl OpenPool {
         }
     }
 
-    /// Commits the state of the images while the caller holds the commit lock.
+    /// Saves the state of the pool's images on the node. `last_commit` is the state that was saved
+    /// before, and the caller must hold its lock.
     ///
-    /// The generation advances if the images have changed, or if `must_advance` is true.
+    /// The function first increments the change counter on the disk if images have changed, or if
+    /// `must_advance` is true.
     fn commit_locked(
         &self,
         last_commit: &mut LastCommit,
@@ -265,10 +294,11 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Writes the next generation number to the disk.
+    /// Increments the change counter in the disk's file `generation`, so that all earlier copies of
+    /// the disk can be recognized as outdated.
     ///
-    /// A failure is only logged, so a full or read-only disk keeps its generation. The image states
-    /// in the disk record can still reveal an old copy.
+    /// On a full or read-only disk, the write fails and is only logged. The sizes and modification
+    /// times that the node saves for each image can then still reveal an outdated copy.
     fn advance_generation(&self, last_commit: &mut LastCommit) {
         let Some(disk) = self.identity.disk_id().map(str::to_owned) else { return };
         let number_on_disk =
@@ -286,7 +316,8 @@ impl OpenPool {
         last_commit.has_new_writes = false;
     }
 
-    /// Copies the disk's current generation into a disk record, and stores the record on the node.
+    /// Saves `record`, the node's description of the pool's disk, in a file on the node. The
+    /// function first copies the current value of the disk's change counter into `record`.
     fn save_record(&self, record: &mut DiskRecord) {
         let generation = self.identity.generation.lock().clone();
         record.generation = generation.as_ref().map_or(0, |generation| generation.number);
@@ -295,7 +326,7 @@ impl OpenPool {
     }
 
     /// Returns whether the pool's path still leads to the directory and files that the driver has
-    /// opened, and no sync of the pool has failed.
+    /// opened, and no `fsync` in the pool has failed.
     fn is_disk_unchanged(&self) -> Result<bool, Status> {
         if ImageKind::ALL.into_iter().any(|kind| self.images(kind).has_failed_sync()) {
             return Ok(false);
@@ -308,8 +339,9 @@ impl OpenPool {
             && self.has_own_identity_files()?)
     }
 
-    /// Returns whether the files `generation` and `disk-id` still belong to this open pool, and
-    /// have not been replaced, for example from a backup.
+    /// Returns whether the pool's files `disk-id` and `generation`, which identify its disk, are
+    /// still the files that the driver has opened or written. Returns false if somebody has
+    /// replaced them, for example from a backup.
     ///
     /// A missing `disk-id` is accepted. The driver writes that file again when it next opens the
     /// pool.

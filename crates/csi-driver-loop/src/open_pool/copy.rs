@@ -19,7 +19,8 @@ use crate::images::{Image, xfs};
 use crate::loop_device::LoopDevice;
 use crate::space::Reservation;
 
-/// The number of bytes that a full copy writes before it reduces its space reservation.
+/// The size in bytes of the chunks in which an image is copied without a reflink. After each chunk,
+/// the driver reduces the disk space that it has reserved for the copy.
 const COPY_STEP: u64 = 64 << 20;
 
 /// The empty file that receives a copy of an image, and the disk space that is reserved for it.
@@ -74,7 +75,7 @@ pub(super) fn data_bytes(image: &Image) -> Result<u64, Status> {
 
 impl CopyTarget<'_, '_> {
     /// Tries to make the target file a reflink of the source. Returns false if a reflink is not
-    /// possible, so that the caller has to copy the data.
+    /// possible, in which case the data has to be copied instead.
     fn try_reflink(
         &self,
         source: &FoundImage,
@@ -121,10 +122,10 @@ impl CopyTarget<'_, '_> {
 }
 
 /// Freezes the filesystem of an attached volume and copies the volume. Returns true if the copy is
-/// a reflink. The caller must thaw the filesystem, even after an error.
+/// a reflink. The calling function must thaw the filesystem afterwards, even after an error.
 ///
-/// A full copy fails with ABORTED if the volume is written during the copy. Any program can thaw a
-/// filesystem, and the copy would then mix data from two points in time.
+/// A copy without a reflink fails with ABORTED if the volume is written during the copy. Any
+/// program can thaw a filesystem, and the copy would then mix data from two points in time.
 fn freeze_and_copy(
     source: &FoundImage,
     locked: &LockedImage,

@@ -27,7 +27,8 @@ pub(crate) struct NewImage<'a> {
 }
 
 impl OpenPool {
-    /// Reserves disk space for a new volume or snapshot, creates the image, and commits the change.
+    /// Reserves disk space for a new volume or snapshot, creates its image, and adds the image to
+    /// the node's saved list of the disk's images.
     ///
     /// `precheck` runs after the space is reserved and before the image is written. An error from
     /// `precheck` cancels the creation.
@@ -95,7 +96,8 @@ impl OpenPool {
         Ok((self.space.reserve(bytes)?, false))
     }
 
-    /// Adds a new image to the node's disk record, and then writes the image's files.
+    /// Adds a new image to the node's saved list of the disk's images, and then writes the image
+    /// file and its metadata file.
     fn write_image(
         &self,
         new: NewImage,

@@ -1,5 +1,8 @@
 //! Attaches and detaches the volumes of a pool, and records which volumes pods can write to.
 //!
+//! A *disk record* is the description of a disk that the node saves next to the driver's socket,
+//! including the list of the disk's images. The *index* is the pool's in-memory list of images.
+//!
 //! The index has one [`AttachState`] for each volume:
 //!
 //! | from | to | cause |
@@ -38,7 +41,8 @@ use crate::os_util::is_present;
 /// discards of a thin volume.
 const THIN_ATTACH_ATTEMPTS: usize = 8;
 
-/// The properties of a volume that the driver needs to adopt its loop device after a restart.
+/// The properties of a volume that a restarted driver needs to take over the volume's loop device
+/// from the previous driver process.
 struct VolumeSummary {
     name: String,
     is_thick: bool,
@@ -46,9 +50,10 @@ struct VolumeSummary {
 }
 
 impl OpenPool {
-    /// Attaches a volume to a loop device, and returns the device and an open file for the device.
+    /// Attaches a volume to a loop device, and returns the device and an open handle to
+    /// `/dev/loopN`.
     ///
-    /// The kernel does not detach an autoclear device while that file is open.
+    /// The kernel does not detach the device automatically while that handle is open.
     pub(crate) fn attach(
         &self,
         image: &Image,
@@ -133,13 +138,17 @@ impl OpenPool {
         Some(attachment)
     }
 
-    /// Thaws the volumes that are frozen for a running copy, because the driver is stopping.
+    /// Unfreezes the filesystems that the driver has frozen for a snapshot or clone that is still
+    /// in progress. The driver calls this when it shuts down.
     pub(crate) fn end_freezes(&self) {
         self.freezer.thaw_all_for_shutdown(self.images(ImageKind::Volume));
     }
 
-    /// Returns whether an earlier driver version may have crashed and left a volume frozen. Those
-    /// versions wrote no freeze notes. The function also creates the directory for the notes.
+    /// Returns whether an earlier driver version may have crashed during a snapshot or clone, and
+    /// left the filesystem of a volume frozen.
+    ///
+    /// The function also creates the directory `freezes`. The current version lists its frozen
+    /// volumes there, but earlier versions did not.
     pub(super) fn may_have_legacy_freeze(&self) -> Result<bool, Status> {
         let is_first_start = self.freezer.create_notes_dir();
         let [in_volumes, in_snapshots] =
@@ -147,8 +156,11 @@ impl OpenPool {
         Ok(in_volumes? || in_snapshots?)
     }
 
-    /// Adopts the loop devices that are still attached when the pool is opened, and thaws the
-    /// volumes that a crashed driver has left frozen.
+    /// Takes over the loop devices that a previous driver process has attached for this pool, and
+    /// unfreezes the filesystems that a crashed driver has left frozen.
+    ///
+    /// `has_legacy_freeze` says whether the crashed driver may be an earlier version, which did not
+    /// list its frozen volumes. The function then unfreezes all attached volumes.
     pub(super) fn recover_devices(
         &self,
         observed: &DiskObservation,
@@ -186,8 +198,8 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Returns the name and type of each volume in the index. A volume with a damaged metadata file
-    /// counts as a thin raw block volume.
+    /// Returns the name of each volume in the pool, whether the volume is thick, and whether it has
+    /// a filesystem. A volume with a damaged metadata file counts as a thin raw block volume.
     fn volume_summaries(&self) -> Vec<VolumeSummary> {
         let summaries = self.index.map_images(|kind, entry, _| {
             let metadata = entry.metadata.as_ref();
@@ -214,8 +226,9 @@ impl OpenPool {
         thread::Builder::new().name("thaw".into()).spawn(thaw).map(drop).at("thread")
     }
 
-    /// Sets the state `Unconfirmed` for each volume that was in use according to the disk record,
-    /// and whose image file has since been removed or replaced.
+    /// Finds the volumes that were in use when the driver last ran, and whose image file has since
+    /// been removed or replaced. Their files may lack the last writes of a pod, so they get the
+    /// state `Unconfirmed`, which blocks their use.
     fn mark_replaced_volumes(&self, observed: &DiskObservation, devices: &AttachedDevices) {
         let Some(record) = observed.disk_record() else { return };
         for (key, state) in record.all_images() {
@@ -239,7 +252,8 @@ impl OpenPool {
         }
     }
 
-    /// Asks the kernel whether a volume is attached now, and stores the result in the index.
+    /// Asks the kernel whether a volume is attached to a loop device now, and stores the result in
+    /// the pool's in-memory list of images.
     fn update_attach_state(&self, volume: &str) -> Result<(), Status> {
         let attachment = Attachment::for_image(&self.volume_path(volume))?;
         self.index.refresh(ImageKind::Volume, volume);

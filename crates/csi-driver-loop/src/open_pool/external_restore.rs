@@ -24,14 +24,15 @@ use super::index::LastWriter;
 use crate::images::hole_bytes;
 use crate::os_util::FileVersion;
 
-/// How long an image must stay unchanged after another process has written to it.
+/// How long an image must stay unchanged after another process, such as a backup tool, has written
+/// to it, before the driver uses the image again.
 const QUIET_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until no other process, such as a backup tool, has written to an image for [`QUIET_TIME`].
 ///
-/// Fails with UNAVAILABLE as soon as the image changes again, or if a restore is clearly
-/// unfinished.
+/// Fails with UNAVAILABLE as soon as the image changes again, or if a process has replaced the
+/// image file and has written only a part of its data.
 pub(super) fn wait_until_restored(found: &FoundImage) -> Result<(), Status> {
     let FoundImage { pool, kind, image } = found;
     let path = &image.path;

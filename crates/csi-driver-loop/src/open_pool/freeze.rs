@@ -51,10 +51,12 @@ use crate::os_util::{is_absent, read_mounts};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The text that the driver appends to a freeze note after `fsfreeze` has succeeded.
+/// The text that shows that `fsfreeze` has succeeded. The driver appends it to the file that it
+/// keeps in the directory `freezes` for each volume that it freezes.
 const FROZEN_MARKER: &str = "\nfrozen\n";
 
-/// Freezes and thaws the volumes of one pool, and keeps a note file for each freeze.
+/// Freezes and thaws the filesystems of one pool's volumes. For each frozen volume, it keeps a file
+/// in the directory `freezes`, so that a restarted driver knows which volumes to thaw.
 #[derive(Clone)]
 pub(super) struct Freezer {
     notes_dir: PinnedPath,
@@ -64,12 +66,14 @@ pub(super) struct Freezer {
 
 /// An open image file whose filesystem can be frozen and thawed.
 ///
-/// [`Freezer::lock`] returns this value with a lock on the file. The lock excludes other copies,
-/// and any `fsfreeze` process that a killed driver has left running.
+/// [`Freezer::lock`] returns this value with an exclusive lock on the file. While the lock is held,
+/// no other snapshot or clone of the image runs, and no `fsfreeze` process of a killed driver is
+/// still working on the image.
 pub(super) struct LockedImage {
     pub(super) file: File,
     image: PinnedPath,
-    /// The path of the note file that exists while the driver may have frozen this volume.
+    /// The path of a file that the driver creates before it freezes this volume, and removes after
+    /// the thaw. After a crash, the file shows that the volume may still be frozen.
     note: PinnedPath,
     is_stopping: Arc<AtomicBool>,
 }
@@ -79,8 +83,9 @@ impl Freezer {
         Self { notes_dir, is_stopping: Arc::default() }
     }
 
-    /// Creates the directory for freeze notes. Returns true if the directory did not exist, which
-    /// means that only earlier driver versions have used this pool.
+    /// Creates the pool's directory `freezes`, in which the driver lists the volumes that it has
+    /// frozen. Returns true if the directory did not exist, which means that this driver version
+    /// has never used the pool.
     pub(super) fn create_notes_dir(&self) -> bool {
         let is_new = is_absent(&self.notes_dir);
         // If the disk is full, the first copy tries again.
@@ -88,21 +93,23 @@ impl Freezer {
         is_new
     }
 
-    /// Returns the image path of each volume that has a freeze note, and so may be frozen by the
-    /// driver.
+    /// Returns the image paths of the volumes that the driver has possibly frozen and not yet
+    /// thawed. Each of these volumes has a file (a "note") in the pool's directory `freezes`.
     pub(super) fn images_with_notes(&self, volumes: &ImageDir) -> Vec<PinnedPath> {
         let notes = fs::read_dir(&self.notes_dir).into_iter().flatten().flatten();
         notes.map(|note| volumes.resolve_file(note.file_name())).collect()
     }
 
-    /// Opens an image file and locks it exclusively. Waits while another copy holds the lock.
+    /// Opens an image file and locks it exclusively. Waits while another snapshot or clone
+    /// operation holds the lock.
     pub(super) fn lock(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
         let locked = self.open_without_lock(image)?;
         locked.file.lock().at(image.display_path())?;
         Ok(locked)
     }
 
-    /// Thaws a volume that a killed driver has left frozen, and removes its freeze note.
+    /// Thaws a volume that a killed driver has left frozen, and removes the file that lists the
+    /// volume as frozen.
     ///
     /// The function waits if the kernel is still busy with the freeze.
     pub(super) fn thaw_after_crash(&self, image: &PinnedPath) -> Result<(), Status> {
@@ -116,9 +123,10 @@ impl Freezer {
         }
     }
 
-    /// Prevents new freezes, and thaws the volumes that are frozen for a running copy.
+    /// Prevents new freezes, and thaws the volumes that are frozen for a snapshot or clone that is
+    /// still in progress.
     ///
-    /// Such a copy fails if a pod writes to the volume before the copy ends.
+    /// That snapshot or clone then fails if a pod writes to the volume before all data is copied.
     pub(super) fn thaw_all_for_shutdown(&self, volumes: &ImageDir) {
         self.is_stopping.store(true, Ordering::SeqCst);
         for image in &self.images_with_notes(volumes) {
@@ -136,8 +144,8 @@ impl Freezer {
         }
     }
 
-    /// Thaws a volume that an earlier driver version may have frozen. Those versions wrote no
-    /// freeze notes, so the function thaws the volume whoever has frozen it.
+    /// Thaws a volume, no matter which program has frozen it. This is for a crash of an earlier
+    /// driver version, which did not list the volumes that it froze.
     pub(super) fn thaw_without_note(
         &self,
         image: &PinnedPath,
@@ -164,9 +172,9 @@ impl LockedImage {
     /// Freezes the volume's filesystem, so that the image can be copied. Call [`thaw`](Self::thaw)
     /// afterwards, even after an error.
     ///
-    /// The function also succeeds if another program has frozen the filesystem, or if only another
-    /// container has it mounted. Writes can then occur at any time, so the caller has to check
-    /// [`write_counter`](Self::write_counter).
+    /// The function does nothing and succeeds if another program has already frozen the filesystem,
+    /// or if the filesystem is mounted only in another container. Writes can then occur at any
+    /// time, so compare [`write_counter`](Self::write_counter) before and after the copy.
     pub(super) fn freeze(&self, device: LoopDevice) -> Result<(), Status> {
         self.thaw(device)?;
         let Some(mount_point) = find_writable_mount(device)? else { return Ok(()) };
@@ -185,10 +193,11 @@ impl LockedImage {
         }
     }
 
-    /// Thaws the volume's filesystem if the driver has frozen it, and removes the freeze note.
+    /// Thaws the volume's filesystem if the driver has frozen it, and removes the file that lists
+    /// the volume as frozen.
     ///
-    /// The function also thaws if the note cannot be read because the pool's disk has failed. A pod
-    /// that waits for a frozen filesystem cannot terminate.
+    /// If that file cannot be read because the pool's disk has failed, the function thaws the
+    /// filesystem anyway. A pod that waits for a frozen filesystem cannot terminate.
     pub(super) fn thaw(&self, device: LoopDevice) -> Result<(), Status> {
         if is_absent(&self.note) {
             return Ok(());
@@ -213,8 +222,9 @@ impl LockedImage {
         format!("{modified:?}")
     }
 
-    /// Tries repeatedly to thaw the volume, until this function or the copy removes the freeze
-    /// note.
+    /// Tries to thaw the volume again and again, for as long as the file exists that lists the
+    /// volume as frozen. This function removes that file after a successful thaw, and so does the
+    /// snapshot or clone operation when it ends.
     fn thaw_until_note_is_gone(&self) {
         while !is_absent(&self.note) {
             if let Ok(Some(device)) = LoopDevice::for_image(&self.image)
@@ -226,7 +236,7 @@ impl LockedImage {
         }
     }
 
-    /// Unfreezes the volume's filesystem if the freeze note shows that the driver has frozen it.
+    /// Unfreezes the volume's filesystem if the driver, and not another program, has frozen it.
     /// Returns whether the function has unfrozen the filesystem.
     fn unfreeze_if_frozen_by_driver(&self, device: LoopDevice) -> Result<bool, Status> {
         let is_frozen_by_driver = match fs::read_to_string(&self.note) {
@@ -242,8 +252,9 @@ impl LockedImage {
         self.run_fsfreeze("--unfreeze", &mount_point, "Invalid argument")
     }
 
-    /// Returns I/O counters that change when the filesystem is frozen, and then stay the same while
-    /// it remains frozen.
+    /// Returns I/O counters of the volume as text. The act of freezing changes the counters, and
+    /// they then stay the same until the thaw. After a crash, the driver compares them to find out
+    /// whether its `fsfreeze` has taken effect.
     ///
     /// An ext4 writes its superblock when it is frozen. An idle XFS writes nothing, but counts a
     /// flush of its log.
@@ -254,8 +265,9 @@ impl LockedImage {
         format!("{} {xfs_log_line:?}", self.write_counter(device))
     }
 
-    /// Runs `fsfreeze` with `--freeze` or `--unfreeze`. Returns false if the filesystem is already
-    /// in that state, which `fsfreeze` reports with the text `already_done_message`.
+    /// Runs `fsfreeze` with `flag`, which is `--freeze` or `--unfreeze`. Returns true on success.
+    /// Returns false if the filesystem was already frozen or unfrozen, which `fsfreeze` reports
+    /// with an error that contains `already_done_message`.
     fn run_fsfreeze(
         &self,
         flag: &str,

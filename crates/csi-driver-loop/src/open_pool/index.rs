@@ -1,4 +1,8 @@
-//! Keeps the state of all images of a pool in memory, so that no call has to read all images.
+//! Keeps the state of all images of a pool in memory, in the *index*, so that no call has to read
+//! all images.
+//!
+//! A *disk record* is the description of a disk that the node saves next to the driver's socket,
+//! including the list of the disk's images. To *refresh* an image is to read its files again.
 //!
 //! Each call refreshes the images that it changes. The pool's thread regularly refreshes the
 //! attached volumes, and the files that operators add or remove. The index is the source of the
@@ -44,11 +48,11 @@ pub(crate) struct ImageIndex {
     /// The directory of volumes and the directory of snapshots, in the order of [`ImageKind::ALL`].
     image_dirs: [ImageDir; 2],
     copy_on_write: CopyOnWrite,
-    /// The contents of the index. This lock is never held during I/O, so that a disk that hangs
-    /// blocks no other pool.
+    /// The in-memory list of the pool's images. This lock is never held during I/O, so that a disk
+    /// that hangs blocks no other pool.
     state: Mutex<IndexState>,
-    /// The lock that a thread holds while it reads an image's files into the index. Without this
-    /// lock, an older result could overwrite a newer result.
+    /// The lock that a thread holds while it reads an image's files and updates the in-memory list
+    /// of images. Without this lock, an older result could overwrite a newer result.
     refresh_lock: Mutex<()>,
 }
 
@@ -57,7 +61,7 @@ pub(crate) struct ImageIndex {
 pub(super) enum AttachState {
     #[default]
     Idle,
-    /// A call is about to attach the volume to a loop device.
+    /// A NodeStageVolume call is about to attach the volume to a loop device.
     Attaching,
     Attached(Attachment),
     /// The image file was moved or replaced while the volume was attached, so the file may lack the
@@ -76,7 +80,8 @@ pub(super) enum LastWriter {
     OtherFromScratch,
 }
 
-/// A guard that lists an image in the index as "being created" until the guard is dropped.
+/// A guard that marks an image as "being created" in the pool's in-memory list of images. Dropping
+/// the guard removes the mark.
 pub(super) struct Announcement<'a> {
     index: &'a ImageIndex,
     key: ImageKey,
@@ -89,7 +94,7 @@ struct ImageKey {
     name: String,
 }
 
-/// The mutable contents of an [`ImageIndex`].
+/// The mutable part of an [`ImageIndex`]: the images of one pool, and counters for their changes.
 #[derive(Default)]
 struct IndexState {
     images: BTreeMap<ImageKey, IndexedImage>,
@@ -98,33 +103,40 @@ struct IndexState {
     /// The modification times of the volume directory and the snapshot directory when each was last
     /// listed. `None` means that the directory must be listed again.
     listed_mtimes: [Option<SystemTime>; 2],
-    /// A counter that increases with every change to the index.
+    /// A counter that increases with every change to the in-memory list of images.
     version: u64,
-    /// The number of changes that make earlier copies of the disk outdated. A commit advances the
-    /// disk's generation if this number has increased.
+    /// How many times an image has been created, deleted, expanded, attached or detached. Each of
+    /// these events makes earlier copies of the disk outdated, so the driver then also increments
+    /// the change counter on the disk.
     change_count: u64,
-    /// Whether an attached image has changed since the last [`ImageIndex::update`].
+    /// Whether the file of an attached volume has changed, for example through a pod's write, since
+    /// [`ImageIndex::update`] last ran.
     has_writes: bool,
 }
 
-/// The current files and the history of one image in the index.
+/// The information that the driver keeps in memory about one image: the current state of its files,
+/// its last known size, and whether it is attached.
 #[derive(Default)]
 struct IndexedImage {
     /// The result of the last read of the image's files, or `None` if the image file does not
     /// exist.
     entry: Option<ImageEntry>,
-    /// The size and modification time that the image had when it was last complete.
+    /// The size and modification time of the image when the driver last saw it intact, or `None` if
+    /// the driver has never seen it intact. An intact image has readable metadata and its full
+    /// size.
     last_complete: Option<SizeAndTime>,
     /// The modification time of the image file after the last write by the driver or a pod.
     own_write_time: Option<FileTime>,
-    /// The number of bytes with written data that the image had when it was last released, or 0 if
-    /// that number is unknown.
+    /// How many bytes of the image contained written data when the volume was last unstaged, or 0
+    /// if that number is unknown. Less data later shows that another process has truncated the
+    /// file.
     released_data_bytes: u64,
     /// Whether another process has replaced or truncated the image file since the last write by the
     /// driver or a pod.
     is_rewritten: bool,
     attach_state: AttachState,
-    /// The loop device of the volume's old image file, if that file was moved or replaced in use.
+    /// The loop device that was attached to the volume's image file when somebody moved or replaced
+    /// that file. The value is `None` if that has not happened.
     replaced_file_attachment: Option<Attachment>,
     /// Whether the last two reads of the image's files had the same result. If they did not,
     /// another process may still be writing the files.
@@ -154,12 +166,13 @@ impl ImageIndex {
         &self.image_dirs[kind as usize]
     }
 
-    /// Returns a counter that increases whenever the index changes.
+    /// Returns a counter that increases whenever the in-memory list of images changes.
     pub(crate) fn version(&self) -> u64 {
         self.state.lock().version
     }
 
-    /// Returns whether the index lists an image, even if the image's files are missing.
+    /// Returns whether the pool's in-memory list has an image with this kind and name, even if
+    /// somebody has removed the image's files.
     pub(crate) fn contains(&self, kind: ImageKind, name: &str) -> bool {
         self.state.lock().images.contains_key(&ImageKey::new(kind, name))
     }
@@ -170,7 +183,8 @@ impl ImageIndex {
         self.with_image(kind, name, |image| image.is_missing().then(|| image.state())).flatten()
     }
 
-    /// Returns the size that an image had when it was last complete.
+    /// Returns the size in bytes that an image had when the driver last saw it intact, or `None` if
+    /// the driver has never seen it intact.
     pub(super) fn last_complete_size(&self, kind: ImageKind, name: &str) -> Option<u64> {
         let last_complete = self.with_image(kind, name, |image| image.last_complete).flatten()?;
         Some(last_complete.size)
@@ -189,15 +203,16 @@ impl ImageIndex {
         }
     }
 
-    /// Records how many bytes with written data the image of a volume has at its release.
+    /// Stores how many bytes of a volume's image contain written data at the time when the volume
+    /// is unstaged. Less data later shows that another process has truncated the file.
     pub(super) fn set_released_data_bytes(&self, volume: &str, bytes: u64) {
         if let Some(image) = self.state.lock().images.get_mut(&ImageKey::volume(volume)) {
             image.released_data_bytes = bytes;
         }
     }
 
-    /// Marks an image as rewritten if it has fewer bytes with written data than at its last
-    /// release, which shows that another process has truncated the file.
+    /// Marks an image as truncated by another process if `data_bytes`, its current amount of
+    /// written data, is less than when the volume was last unstaged.
     pub(super) fn detect_truncation(&self, kind: ImageKind, name: &str, data_bytes: u64) {
         let mut state = self.state.lock();
         if let Some(image) = state.images.get_mut(&ImageKey::new(kind, name))
@@ -208,10 +223,12 @@ impl ImageIndex {
         }
     }
 
-    /// Attributes the last write of each image to the driver or a pod, when the pool is opened.
+    /// Marks each image of a newly opened pool as last written by the driver or a pod, and not by a
+    /// backup tool.
     ///
-    /// The exceptions are images that the disk record lists as missing or rewritten, and images
-    /// that have changed although the record lists them as idle.
+    /// `record` is the node's saved list of the disk's images. An image is not marked if that list
+    /// shows it as removed or replaced by another process, or if the image has changed while it was
+    /// not attached.
     pub(super) fn assume_own_writes(&self, record: Option<&DiskRecord>) {
         for (key, image) in &mut self.state.lock().images {
             let record_key = key.to_record_key();
@@ -249,9 +266,9 @@ impl ImageIndex {
         self.with_image(kind, name, footprint).flatten()
     }
 
-    /// Calls a function for each image whose file exists, and returns the results.
+    /// Calls `function` for each image whose file exists, and returns the results.
     ///
-    /// The function must not block, because it runs while the index is locked.
+    /// `function` must not block, because it runs while the in-memory list of images is locked.
     pub(super) fn map_images<T>(
         &self,
         function: impl Fn(ImageKind, &ImageEntry, Footprint) -> T,
@@ -265,10 +282,13 @@ impl ImageIndex {
         results
     }
 
-    /// Adds the idle images of a disk record to the index, so that an image counts as missing if
-    /// its files are gone. Call this before the first [`update`](Self::update).
+    /// Fills the in-memory list of images from `record`, the node's saved list of the disk's
+    /// images. If the files of one of these images are gone, the driver then reports the image as
+    /// missing instead of deleted.
     ///
-    /// `is_expected` receives the record key of each image, and selects the images to add.
+    /// The function adds only images that were intact and not attached; `recover_devices` handles
+    /// the attached volumes. `is_expected` receives a name such as `volumes/pvc-1`, and returns
+    /// whether to add that image. Call this function before the first [`update`](Self::update).
     pub(super) fn add_recorded_images(
         &self,
         record: &DiskRecord,
@@ -286,8 +306,9 @@ impl ImageIndex {
         }
     }
 
-    /// Copies the state of all images into a disk record. Returns the total number of changes so
-    /// far that require a new generation.
+    /// Copies the state of all images into `record`, the description of the disk that the node
+    /// saves. Returns how many times an image has been created, deleted, expanded, attached or
+    /// detached so far.
     pub(super) fn copy_into_record(&self, record: &mut DiskRecord) -> u64 {
         let state = self.state.lock();
         let mut present = ImageStates::new();
@@ -311,7 +332,7 @@ impl ImageIndex {
         state.change_count
     }
 
-    /// Reads the files of one image, and updates the image in the index.
+    /// Reads the files of one image again, and updates the image in the pool's in-memory list.
     pub(crate) fn refresh(&self, kind: ImageKind, name: &str) {
         let _refreshing = self.refresh_lock.lock();
         let entry = match self.images(kind).entry(name) {
@@ -338,25 +359,27 @@ impl ImageIndex {
         }
     }
 
-    /// Removes an image from the index, so that it does not count as missing.
+    /// Removes an image from the pool's in-memory list, so that the driver treats the image as
+    /// deleted and does not report its files as missing.
     pub(super) fn remove(&self, kind: ImageKind, name: &str) {
         let _refreshing = self.refresh_lock.lock();
         self.state.lock().images.remove(&ImageKey::new(kind, name));
         self.count_change();
     }
 
-    /// Records that the pool's images have changed, so that the next commit advances the disk's
-    /// generation.
+    /// Counts one change to the pool's images, such as a creation or deletion. When the driver next
+    /// saves the pool's state, it then increments the change counter on the disk.
     pub(super) fn count_change(&self) {
         let mut state = self.state.lock();
         state.change_count += 1;
         state.version += 1;
     }
 
-    /// Refreshes all images that may have changed without a CSI call. Returns whether a pod has
-    /// written to a volume since the last update.
+    /// Rereads all images that may have changed without a CSI call. Returns whether a pod has
+    /// written to a volume since this function last ran.
     ///
-    /// For an idle pool, the function reads only the modification times of two directories.
+    /// If no volume is attached and no file has changed, the function reads only the modification
+    /// times of two directories.
     pub(super) fn update(&self) -> Result<bool, Status> {
         let mut to_refresh = BTreeSet::new();
         for kind in ImageKind::ALL {
@@ -379,7 +402,8 @@ impl ImageIndex {
         Ok(std::mem::take(&mut self.state.lock().has_writes))
     }
 
-    /// Returns whether a volume is attached. A volume that is not in the index counts as idle.
+    /// Returns whether a volume is attached to a loop device. The result for an unknown volume is
+    /// `Idle`, which means "not attached".
     pub(super) fn attach_state(&self, volume: &str) -> AttachState {
         self.with_image(ImageKind::Volume, volume, |image| image.attach_state).unwrap_or_default()
     }
@@ -412,8 +436,10 @@ impl ImageIndex {
         state.images.values().any(|image| matches!(image.attach_state, AttachState::Attached(_)))
     }
 
-    /// Lists an image as "being created", so that the next commit adds the image to the disk record
-    /// before its files exist. The listing ends when the returned guard is dropped.
+    /// Marks an image as "being created" until the returned guard is dropped. The node can then add
+    /// the image to its saved list of the disk's images before the image's files exist.
+    ///
+    /// `has_plain_id` says whether the image's CSI ID lacks a disk ID, as in `node-1/pvc-1`.
     pub(super) fn announce(
         &self,
         kind: ImageKind,
@@ -427,8 +453,8 @@ impl ImageIndex {
         Announcement { index: self, key }
     }
 
-    /// Calls a function with an image while the index is locked. Returns `None` if the image is not
-    /// in the index.
+    /// Calls `function` with one image while the in-memory list of images is locked. Returns `None`
+    /// if the list has no image with this kind and name.
     fn with_image<T>(
         &self,
         kind: ImageKind,
@@ -438,7 +464,8 @@ impl ImageIndex {
         self.state.lock().images.get(&ImageKey::new(kind, name)).map(function)
     }
 
-    /// Refreshes an attached volume, and marks it as idle if the kernel has detached its device.
+    /// Rereads the files of an attached volume, and marks the volume as not attached if the kernel
+    /// has detached its loop device.
     fn refresh_attached_volume(&self, name: &str, attachment: Attachment) {
         // The device is checked before the file, so that the refresh includes the last write of a
         // volume that becomes idle.
@@ -454,7 +481,8 @@ impl ImageIndex {
         }
     }
 
-    /// Returns the images whose file was added, removed or replaced since the index last read it.
+    /// Returns the images whose `.img` file was added, removed or replaced since the driver last
+    /// read that file.
     fn changed_files(&self, kind: ImageKind) -> Result<Vec<ImageKey>, Status> {
         let modified = self.images(kind).modified()?;
         if self.state.lock().listed_mtimes[kind as usize] == Some(modified) {
@@ -506,7 +534,8 @@ impl LedgerAccount for ImageIndex {
 }
 
 impl IndexState {
-    /// Sets the attach state of a volume. A change from or to `Idle` requires a new generation.
+    /// Stores whether a volume is attached to a loop device. A transition from or to `Idle` (not
+    /// attached) counts as a change that makes earlier copies of the disk outdated.
     fn set_attach_state(&mut self, key: ImageKey, attach_state: AttachState) {
         let image = self.images.entry(key).or_default();
         if image.attach_state == AttachState::Idle || attach_state == AttachState::Idle {
@@ -516,8 +545,8 @@ impl IndexState {
         image.attach_state = attach_state;
     }
 
-    /// Returns whether any image may have a CSI ID without a disk ID. An image without readable
-    /// metadata may have such an ID.
+    /// Returns whether any image may have a CSI ID without a disk ID, such as `node-1/pvc-1`. The
+    /// result is also true if the metadata of an image cannot be read.
     fn has_plain_ids(&self) -> bool {
         let may_have_plain_id =
             |image: &IndexedImage| image.metadata().is_none_or(|metadata| metadata.disk.is_none());
@@ -527,9 +556,11 @@ impl IndexState {
 }
 
 impl IndexedImage {
-    /// Stores the result of reading the image's files. Returns whether the files have changed.
+    /// Stores the result of reading the image's files, which is `None` if the image file does not
+    /// exist. Returns whether the files have changed since the previous read.
     ///
-    /// If the file of an attached volume was moved or replaced, the volume becomes `Unconfirmed`.
+    /// If the file of an attached volume was moved or replaced, the volume gets the state
+    /// `Unconfirmed`, which blocks its use.
     fn set_entry(&mut self, name: &str, entry: Option<ImageEntry>) -> bool {
         let is_other_file = entry.as_ref().map(|entry| entry.inode) != self.inode();
         if is_other_file && let AttachState::Attached(attachment) = self.attach_state {
@@ -586,13 +617,14 @@ impl IndexedImage {
         metadata.min_size.or(last_size).is_none_or(|min_size| min_size <= entry.size)
     }
 
-    /// Returns whether the image was once complete or attached, but is now removed or damaged.
+    /// Returns whether the image's files are removed or damaged now, although the driver has
+    /// earlier seen the image intact or attached.
     fn is_missing(&self) -> bool {
         !self.is_complete() && self.state() != ImageState::Incomplete
     }
 
-    /// Returns the state of the image for the disk record. For a missing image, this is its last
-    /// known state.
+    /// Returns the state that the node saves for this image in its list of the disk's images. If
+    /// the image's files are removed or damaged, this is the last known state.
     fn state(&self) -> ImageState {
         match (self.attach_state, self.last_complete) {
             (AttachState::Attaching | AttachState::Attached(_), _) => ImageState::Attached,

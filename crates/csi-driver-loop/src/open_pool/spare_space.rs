@@ -17,25 +17,31 @@ use crate::images::extend_file;
 
 const SPARE_FILE: &str = "spare-space";
 const MIN_SPARE_SIZE: u64 = 16 << 20;
-/// The maximum size of the file `spare-space`, which equals the largest journal of an ext4 volume.
+/// The maximum size in bytes of the file `spare-space`, which an operator can delete to free space
+/// on a full disk. The value equals the largest journal of an ext4 volume.
 const MAX_SPARE_SIZE: u64 = 128 << 20;
-/// How long the driver waits after it has failed to create the file `spare-space`. The wait is
-/// long, because some filesystems can never allocate space in advance.
+/// How long the driver waits before it tries again to preallocate the file `spare-space`, which
+/// holds back disk space for emergencies. The wait is long, because some filesystems can never
+/// allocate space in advance.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What the driver remembers about its attempts to create the file `spare-space`.
+/// The state of the driver's attempts to create the file `spare-space`, which an operator can
+/// delete to free space on a full disk.
 #[derive(Default)]
 pub(super) struct SpareFileState {
-    /// The time at which creating the file last failed.
+    /// The time at which creating the file `spare-space` last failed, or `None` if it has never
+    /// failed.
     failed_at: Option<Instant>,
-    /// Whether the file has not been created since the pool last had no thin volume. In that case,
-    /// no operator has deleted the file to free space.
+    /// Whether the file `spare-space` is about to be created for the pool's first thin volume. If
+    /// this is false and the file does not exist, an operator may have deleted it to free disk
+    /// space.
     is_first_creation: bool,
 }
 
 impl OpenPool {
-    /// Creates the file `spare-space` if the pool has a thin volume with a filesystem, and enough
-    /// free space. Removes the file when the pool has no such volume.
+    /// Creates or removes the file `spare-space`, which an operator can delete to free space on a
+    /// full disk. The file is created if the pool has a thin volume with a filesystem and has
+    /// enough free space. It is removed when the last of these volumes is gone.
     pub(super) fn update_spare_file(&self) {
         let Some(mut state) = self.spare_file.try_lock() else { return };
         if !self.index.has_thin_filesystem() {
@@ -56,8 +62,9 @@ impl OpenPool {
         }
     }
 
-    /// Returns a message that tells the operator to delete the file `spare-space`, for the case
-    /// that a thin volume cannot be mounted. Returns `None` unless the disk is almost full.
+    /// Returns advice for the operator if the pool's disk is almost full: delete the placeholder
+    /// file `spare-space` to free some space. The driver shows the advice if mounting a thin volume
+    /// fails. Returns `None` if enough space is free, or if that file does not exist.
     pub(crate) fn advice_for_full_disk(&self) -> Option<String> {
         let bytes = self.spare_bytes().filter(|bytes| *bytes > 0)?;
         let free_space = self.space.free_space().ok()?;
@@ -78,7 +85,8 @@ impl OpenPool {
         fs::metadata(self.dir.join(SPARE_FILE)).ok().map(|stat| stat.blocks() * 512)
     }
 
-    /// Creates and allocates the file `spare-space`. Does nothing if little space is free.
+    /// Creates and preallocates the file `spare-space`, which an operator can delete to free space
+    /// on a full disk. Does nothing if the file would take too much of the remaining free space.
     fn create_spare_file(&self, state: &mut SpareFileState) -> Result<(), Status> {
         let free_space = self.space.free_space()?;
         let size = (free_space.size >> 10).clamp(MIN_SPARE_SIZE, MAX_SPARE_SIZE);

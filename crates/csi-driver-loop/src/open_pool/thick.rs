@@ -20,7 +20,8 @@ use crate::images::{allocate, hole_bytes};
 use crate::loop_device::{LoopDevice, discard};
 use crate::space::PoolSpace;
 
-/// The attached thick volumes of a pool, by name. The driver regularly allocates their holes again.
+/// The thick (preallocated) volumes of a pool that are attached to loop devices, by name. The
+/// driver regularly allocates disk space for any holes that appear in their image files.
 #[derive(Default)]
 pub(super) struct ThickVolumes(Mutex<HashMap<String, ThickVolume>>);
 
@@ -33,12 +34,14 @@ struct ThickVolume {
 /// The result of the last attempt to allocate the holes of an image.
 #[derive(Clone, Copy, Default)]
 struct RefillState {
-    /// The image's block count at which allocating has had no effect, or 0.
+    /// The number of allocated blocks of the image if the last `fallocate` added no blocks, and
+    /// otherwise 0.
     ///
-    /// On a filesystem with compression, an image seems to have holes even after allocation. The
-    /// driver does not try again until the block count changes.
+    /// On a filesystem with compression, an image seems to have holes even after `fallocate`. The
+    /// driver does not try again while the image still has this number of blocks.
     unchanged_blocks: u64,
-    /// Whether the last attempt has failed and was logged, so that further failures are not logged.
+    /// Whether the last attempt to allocate the image's holes has failed and was logged, so that
+    /// further failures are not logged.
     is_failure_logged: bool,
 }
 
@@ -72,8 +75,8 @@ impl ThickVolumes {
 }
 
 impl ThickVolume {
-    /// Allocates the holes of the volume if it has new holes, and returns the result of the
-    /// attempt.
+    /// Allocates disk space for the holes of the volume's image if it has new holes. Returns the
+    /// state to remember for the next attempt.
     fn refill_holes(&self, space: &PoolSpace) -> RefillState {
         let Self { image, refill_state } = self;
         let has_new_holes = fs::metadata(image).is_ok_and(|stat| {
@@ -95,10 +98,11 @@ impl ThickVolume {
     }
 }
 
-/// Allocates disk space for all holes of an image.
+/// Allocates disk space for all holes of an image. Normally returns 0.
 ///
-/// Returns the image's block count if allocating has had no effect. Returns 0 if the image should
-/// be checked again at the next poll.
+/// On a filesystem with compression, an image seems to have holes that allocating never fills. So
+/// if allocating has added no blocks, the function returns the image's number of allocated blocks,
+/// and the driver does not try again until that number changes.
 fn allocate_holes(image: &PinnedPath, space: &PoolSpace) -> Result<u64, Status> {
     let file = File::options().write(true).open(image).at(image.display_path())?;
     // A running copy holds this lock, and would mistake the allocation for a write.

@@ -7,7 +7,8 @@ use crate::space::needs::{Footprint, need_per_image, total_need};
 
 /// The disk usage of a pool and of each of its volumes, for the metrics. All sizes are in bytes.
 pub(crate) struct PoolUsage {
-    /// The version of the pool's image index from which these numbers were calculated.
+    /// The version number that the pool's in-memory list of images had when the disk usage was
+    /// calculated. The usage is calculated again when that number changes.
     pub(crate) index_version: u64,
     pub(crate) volumes: Vec<VolumeUsage>,
     pub(crate) snapshot_count: usize,
@@ -28,7 +29,7 @@ pub(crate) struct VolumeUsage {
 }
 
 impl OpenPool {
-    /// Calculates the disk usage of the pool from its index, without any I/O.
+    /// Calculates the disk usage of the pool from its in-memory list of images, without any I/O.
     pub(crate) fn usage(&self) -> PoolUsage {
         let index_version = self.index.version();
         let volumes = self.index.map_images(|kind, entry, _| {

@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// How long a call or a pool's thread waits for the threads of other pools, whose disks may hang.
+/// The maximum time that a CSI call or a pool's background thread waits for other pools to check
+/// their disks. The limit is necessary because a disk may hang.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-/// The shared state through which calls wake the threads of all pools, and through which these
-/// threads detect duplicate disk IDs.
+/// Coordinates the background threads that check the disks of the pools, one thread for each pool.
+/// CSI calls use it to request an immediate check, and the threads use it to detect two disks with
+/// the same ID.
 pub(crate) struct PoolCoordinator {
     state: Mutex<CoordinatorState>,
     changed: Condvar,
@@ -29,19 +31,24 @@ struct CoordinatorState {
     pools: BTreeMap<String, PollProgress>,
 }
 
-/// The progress of one pool's thread, and the disk that the thread has found.
+/// The progress of the background thread that regularly checks one pool's disk, and the ID of the
+/// disk that the thread has found.
 #[derive(Default)]
 struct PollProgress {
-    /// The number of poll requests that had been made when the pool's last finished poll began.
+    /// The sequence number of the last request for an immediate disk check that this pool has
+    /// completed.
     finished_round: u64,
-    /// The time since which a requested poll of this pool is pending, or `None` if none is pending.
+    /// The time at which this pool was asked to check its disk immediately, or `None` if the pool
+    /// has completed all requested checks.
     requested_at: Option<Instant>,
     /// Whether the pool's thread has inspected its directory at least once since the driver
     /// started.
     has_reported: bool,
-    /// The ID of the disk in the pool's directory, unless the pool has refused that disk.
+    /// The ID of the disk in the pool's directory, or `None` if the disk has no ID or the driver
+    /// has rejected the disk.
     disk_id: Option<String>,
-    /// Whether the pool is open, or has reserved its disk ID in order to open.
+    /// Whether the pool uses its disk or is about to use it. No other pool may then use a disk with
+    /// the same ID.
     is_open: bool,
 }
 
@@ -62,10 +69,11 @@ impl PoolCoordinator {
         self.changed.notify_all();
     }
 
-    /// Waits until all pools have polled their disks since the last
-    /// [`request_poll`](Self::request_poll).
+    /// Waits until each pool has finished the disk check that [`request_poll`](Self::request_poll)
+    /// last requested.
     ///
-    /// A pool that hangs delays calls only during the first [`MAX_WAIT`] after the request.
+    /// The wait takes at most [`MAX_WAIT`]. Once the check of a hanging disk has been pending for
+    /// that long, later CSI calls no longer wait for it.
     pub(crate) fn wait_for_requested_polls(&self) {
         let mut state = self.state.lock();
         let round = state.round;
@@ -86,8 +94,11 @@ impl PoolCoordinator {
         self.state.lock().round
     }
 
-    /// Records that a pool has finished a poll, and sleeps for `interval` or until the next poll is
-    /// requested. `round` is the value of [`current_round`](Self::current_round) before the poll.
+    /// Records that a pool has finished checking its disk. Then sleeps for `interval`, or until an
+    /// immediate check is requested.
+    ///
+    /// `round` is the number of requests that had been made before the finished check began, from
+    /// [`current_round`](Self::current_round).
     pub(super) fn finish_poll_and_sleep(&self, pool: &str, round: u64, interval: Duration) {
         let mut state = self.state.lock();
         let deadline = Instant::now() + interval;
@@ -114,10 +125,11 @@ impl PoolCoordinator {
         self.changed.notify_all();
     }
 
-    /// Reserves a disk ID for a pool, or fails with the name of another pool that has the same ID.
+    /// Reserves a disk ID for a pool, so that two pools never use disks with the same ID. The error
+    /// is the name of another pool that has priority for this ID.
     ///
-    /// A pool that is already open keeps its ID. Otherwise, the ID goes to the pool in whose
-    /// directory the node has recorded the disk. `is_recorded` says whether `pool` is that pool.
+    /// A pool that already uses the ID has priority. Next comes the pool in whose directory the
+    /// node last saw this ID, and `is_recorded` says whether that is `pool`.
     pub(super) fn reserve_disk_id(
         &self,
         pool: &str,

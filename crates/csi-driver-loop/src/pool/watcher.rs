@@ -1,6 +1,9 @@
 //! Runs the thread of a pool, which opens the pool while the right disk is mounted, and closes the
 //! pool otherwise.
 //!
+//! A pool is *open* while CSI calls can use it, and *closed* otherwise. A *poll* is one periodic
+//! check of the pool's disk.
+//!
 //! Each poll of an open pool checks that the disk is still the same, and then does the pool's
 //! maintenance. Each poll of a closed pool tries to open the pool, in this order:
 //!
@@ -48,14 +51,16 @@ pub(super) struct PoolWatcher {
     pub(super) coordinator: Arc<PoolCoordinator>,
 }
 
-/// The directory of a pool, with the lock that keeps other drivers out of it.
+/// The open directory of a pool, with the file lock that keeps other driver processes from using
+/// the directory.
 struct LockedDir {
     dir: PinnedPath,
     lock: File,
 }
 
 impl PoolWatcher {
-    /// Polls the pool's disk forever, and publishes the result of each poll.
+    /// Checks the pool's disk regularly and forever, and makes the result of each check visible to
+    /// other threads.
     pub(super) fn run(self) -> ! {
         loop {
             let round = self.coordinator.current_round();
@@ -71,8 +76,8 @@ impl PoolWatcher {
         }
     }
 
-    /// Opens the pool if necessary, does its maintenance, and returns its new status. The error is
-    /// the health of a pool that has to be closed.
+    /// Runs one periodic check of the pool: opens the pool if necessary, does its maintenance, and
+    /// returns its new status. If the pool is not usable, the error has its state and the reason.
     fn poll(&self) -> Result<PoolStatus, PoolHealth> {
         let PoolStatus { open_pool, mut usage, .. } = self.pool.status.lock().clone();
         self.set_timeout(CACHE_TIMEOUT);
@@ -124,18 +129,20 @@ impl PoolWatcher {
         })
     }
 
-    /// Returns whether an open pool can stay open. The pool has to be opened again if its disk has
-    /// changed, or if the operator has run `confirm-disk`.
+    /// Returns whether the driver can keep using a pool as it is. Returns false if the pool has to
+    /// be checked and opened again, because its disk has changed or the operator has run the
+    /// command `confirm-disk`.
     fn can_stay_open(&self, open_pool: &OpenPool) -> Result<bool, Status> {
         let name = &self.pool.name;
         self.coordinator.report_disk(name, open_pool.identity.disk_id(), true);
         Ok(open_pool.is_still_valid()? && self.context.records.confirmation(name).is_none())
     }
 
-    /// Checks the disk in the pool's directory, and opens the pool. The error explains why the pool
-    /// stays closed.
+    /// Checks the disk in the pool's directory, and prepares the pool for CSI calls. The error
+    /// explains why the pool is not usable.
     ///
-    /// The function writes nothing to the directory unless the directory has the right disk.
+    /// The function writes nothing to the directory if the expected disk is missing, or if the
+    /// directory has an outdated copy.
     fn open(&self) -> Result<OpenPool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
         let checked = self.lock_and_check_disk();
@@ -166,8 +173,8 @@ impl PoolWatcher {
         Ok(open_pool)
     }
 
-    /// Locks the pool's directory if it exists, and reads its contents. Fails if the pool must not
-    /// use the directory.
+    /// Locks the pool's directory if it exists, and reads its contents. Fails if another driver
+    /// holds the lock, if the expected disk is missing, or if the directory has an outdated copy.
     fn lock_and_check_disk(&self) -> Result<(DiskObservation, Option<LockedDir>), PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
         let PoolContext { host, records, .. } = &*self.context;
@@ -193,10 +200,11 @@ impl PoolWatcher {
         }
     }
 
-    /// Reserves the observed disk ID for this pool, and fails if another pool has the same ID.
+    /// Reserves the ID of the pool's disk for this pool. Returns true if no other pool has a disk
+    /// with the same ID.
     ///
-    /// If the operator has confirmed the disk anyway, the function returns false instead of
-    /// failing. The disk then needs a new ID.
+    /// If another pool has the ID, the function normally fails. But if the operator has approved
+    /// this disk with `confirm-disk`, it returns false, which means that the disk needs a new ID.
     fn reserve_disk_id(&self, observed: &DiskObservation) -> Result<bool, PoolHealth> {
         let Pool { name, dir, .. } = &*self.pool;
         let Some(disk_id) = &observed.disk_id else { return Ok(true) };
@@ -211,8 +219,8 @@ impl PoolWatcher {
         }
     }
 
-    /// Gives a new ID to a disk that has the same ID as another disk, and removes its generation
-    /// file.
+    /// Gives a new ID to a disk that has the same ID as another disk. Also removes the file with
+    /// the disk's change counter, which belongs to the old ID.
     fn replace_disk_id(
         &self,
         pool_dir: &PinnedPath,
@@ -229,8 +237,8 @@ impl PoolWatcher {
         Ok(())
     }
 
-    /// Makes a new status of the pool visible to other threads. If the new status has no open pool,
-    /// the function closes the previous open pool first.
+    /// Makes a new status of the pool visible to other threads. If the new status says that the
+    /// pool is not usable, the function first closes the handle that CSI calls have used so far.
     fn publish(&self, status: PoolStatus) {
         let previous = self.pool.status.lock().open_pool.clone();
         if status.open_pool.is_none()
@@ -243,9 +251,11 @@ impl PoolWatcher {
         *self.pool.status.lock() = status;
     }
 
-    /// Sets the time within which the disk must respond to the next steps of the poll.
+    /// Sets the time within which the disk must respond to the next steps of the periodic check.
+    /// After this time, the pool is reported as hanging.
     ///
-    /// If an earlier timeout has expired, the disk counts as hanging until the poll ends.
+    /// If an earlier timeout has already expired, the function does nothing, so the pool stays
+    /// hanging until the check ends.
     fn set_timeout(&self, timeout: Duration) {
         let mut status = self.pool.status.lock();
         let now = Instant::now();

@@ -3,40 +3,48 @@
 //!
 //! "Gone" makes DeleteVolume succeed, and Kubernetes then forgets the volume. So the driver must
 //! have checked every disk that could have the image.
+//!
+//! A pool is *open* while CSI calls can use it, and *closed* otherwise. A *disk record* is the
+//! description of a disk that the node saves next to the driver's socket, including the list of the
+//! disk's images. A disk is *absent* if it has a record, but no open pool uses it.
 
 use crate::disk_check::records::DiskRecord;
 use crate::image_id::ImageId;
 use crate::images::{ImageState, SizeAndTime};
 
-/// The results of searching all pools and disk records for one image.
+/// The results of searching for one image, both in the node's pools and in the saved image lists of
+/// disks that are not available now.
 #[derive(Default)]
 pub(super) struct SearchResults<'a> {
-    /// The copies of the image that were found, one for each open pool that has the image.
+    /// The places where the image was found: one entry for each usable pool that has the image.
     pub(super) copies: Vec<ImageCopy<'a>>,
-    /// The open pools that had the image until somebody removed its files.
+    /// The usable pools that had the image until somebody removed its files by hand.
     pub(super) removed: Vec<RemovedImage<'a>>,
-    /// The state of the pool that should have the image according to the image's ID.
+    /// Whether the driver can search the pool that the image's CSI ID points to.
     pub(super) expected_pool: ExpectedPool,
     /// The error messages of pools that may have the image, but could not be checked.
     pub(super) unchecked_errors: Vec<String>,
-    /// The disks that the node has a record of, but that no open pool uses.
+    /// The disks that the node has used before and still remembers, but that no pool can use now.
     pub(super) absent_disks: Vec<AbsentDisk<'a>>,
 }
 
-/// An image that a search has found in an open pool.
+/// An image that a search has found in one pool. Several pools can have the same image if somebody
+/// has copied its files.
 pub(super) struct ImageCopy<'a> {
     pub(super) pool: &'a str,
     /// The size and modification time of the image file, or `None` if the image is damaged.
     pub(super) size_and_time: Option<SizeAndTime>,
 }
 
-/// An image whose files somebody has removed from an open pool, with its last state in that pool.
+/// An image whose files somebody has removed from a pool by hand, with the state that the image
+/// last had in that pool.
 pub(super) struct RemovedImage<'a> {
     pub(super) pool: &'a str,
     pub(super) last_state: ImageState,
 }
 
-/// A disk that the node has a record of, but that no open pool uses.
+/// A disk that the node has used before and still remembers, but that no pool can use now, for
+/// example because the disk is not mounted.
 pub(super) struct AbsentDisk<'a> {
     pub(super) id: &'a str,
     pub(super) record: &'a DiskRecord,
@@ -44,14 +52,17 @@ pub(super) struct AbsentDisk<'a> {
     pub(super) reason: String,
 }
 
-/// The state of the pool that should have an image according to the image's ID.
+/// Whether the driver can search the pool that an image's CSI ID points to. That pool has the disk
+/// that the ID names, or is the default pool if the ID names no disk.
 #[derive(Default)]
 pub(super) enum ExpectedPool {
     #[default]
     Open,
-    /// The operator has run `forget-disk` for the disk that the image's ID names.
+    /// The image's CSI ID names a disk that the node has given up, for example after the command
+    /// `forget-disk`. The images of that disk count as deleted.
     Forgotten,
-    /// The pool cannot be searched, or may not have its disk yet. The value is the error message.
+    /// The pool that should have the image is not usable, or its disk may not be mounted yet. The
+    /// value is the error message.
     Unavailable(String),
 }
 
@@ -60,15 +71,17 @@ pub(super) enum ExpectedPool {
 pub(super) enum LookupOutcome {
     /// Exactly one pool has the image, and no other disk is known to have newer data.
     Found,
-    /// No pool has the image, and no unchecked disk can have it.
+    /// The image certainly does not exist: the driver has searched every disk that could have it.
     Gone,
-    /// The driver cannot tell where the current image is. The value is the error message.
+    /// The driver cannot tell whether the image exists, or which copy of it is up to date. The
+    /// value is the error message.
     Unknown(String),
 }
 
-/// Decides from the search results whether an image is found, is certainly gone, or is unknown.
+/// Decides from the results of a search whether an image was found, certainly does not exist, or
+/// may exist somewhere else.
 ///
-/// `key` is the name of the image in disk records, such as `volumes/pvc-1`.
+/// `key` is the kind and name of the image, such as `volumes/pvc-1`.
 pub(super) fn decide(id: ImageId, key: &str, results: &SearchResults) -> LookupOutcome {
     let mut absent_disks = Vec::from_iter(&results.absent_disks);
     absent_disks.retain(|disk| disk.may_have_image(id, key));
@@ -82,8 +95,8 @@ pub(super) fn decide(id: ImageId, key: &str, results: &SearchResults) -> LookupO
     }
 }
 
-/// Decides whether an image that no open pool has is certainly gone. `absent_disks` are the absent
-/// disks that may have the image.
+/// Decides whether an image that the search has found in no pool certainly does not exist.
+/// `absent_disks` are the disks that may have the image, but are not available now.
 fn decide_without_copy(absent_disks: &[&AbsentDisk], results: &SearchResults) -> LookupOutcome {
     if let Some(disk) = absent_disks.first() {
         return LookupOutcome::Unknown(disk.reason.clone());
@@ -97,10 +110,10 @@ fn decide_without_copy(absent_disks: &[&AbsentDisk], results: &SearchResults) ->
     }
 }
 
-/// Decides whether the only copy of an image is up to date.
+/// Decides whether an image that the search has found in exactly one pool is up to date.
 ///
-/// The copy can be outdated if somebody has moved it from another pool, or has copied it from a
-/// disk that is now absent. `absent_disks` are the absent disks that may have the image.
+/// The image can be outdated if somebody has moved or copied it there from another disk.
+/// `absent_disks` are the disks that may also have the image, but are not available now.
 fn decide_with_one_copy(
     copy: &ImageCopy,
     key: &str,
@@ -126,7 +139,8 @@ fn decide_with_one_copy(
 }
 
 impl ImageCopy<'_> {
-    /// Returns whether this copy may lack data that the image had in the given recorded state.
+    /// Returns whether this copy of an image may be outdated, compared with `recorded`, the state
+    /// that the node has saved for the original image.
     fn may_be_older_than(&self, recorded: ImageState) -> bool {
         let ImageState::Idle(size, modified) = recorded else { return recorded.may_lack_writes() };
         // A file that is still being copied has a new modification time, but is too short.
@@ -135,7 +149,8 @@ impl ImageCopy<'_> {
 }
 
 impl AbsentDisk<'_> {
-    /// Returns whether this absent disk may have the image with the given ID and record key.
+    /// Returns whether this disk, which is not available now, may have the image with the given ID.
+    /// `key` is the kind and name of the image, such as `volumes/pvc-1`.
     fn may_have_image(&self, id: ImageId, key: &str) -> bool {
         let is_recorded = self.record.image_state(key).is_some();
         match id.disk {
@@ -152,7 +167,8 @@ mod tests {
 
     const KEY: &str = "volumes/one";
 
-    /// Returns the record of a disk with one image, or a record without image names for `None`.
+    /// Returns the node's saved description of a disk that has one image with the given name and
+    /// state. For `None`, the description has no list of images, as from an old driver version.
     fn record_with(image: Option<(&str, ImageState)>) -> DiskRecord {
         let images = image.map(|(key, state)| [(key.to_owned(), state)].into());
         DiskRecord { has_images: true, has_plain_ids: true, images, ..DiskRecord::default() }

@@ -8,27 +8,31 @@ use serde_json::{Value, json};
 
 use super::object::{ApiObject, ObjectKey, ObjectKind, image_name};
 
-/// The label of a ConfigMap that stores a PV while `move-volumes` deletes and recreates that PV.
+/// The label of the ConfigMap in which the command `move-volumes` keeps a copy of a PV while it
+/// deletes and recreates that PV.
 pub(super) const MOVE_LABEL: &str = "csi-identity/moving-volume";
-/// The key under which `move-volumes` stores the JSON of a PV in a ConfigMap.
+/// The key under which the command `move-volumes` stores the JSON of a PV in a ConfigMap.
 pub(super) const MOVE_DATA_KEY: &str = "volume.json";
 
-/// The API objects of a cluster and the images on its nodes, from which a command computes its
-/// plan.
+/// The API objects of a cluster and the volume and snapshot images on its nodes. From this input, a
+/// recovery command such as `move-volumes` computes its changes.
 #[derive(Clone, Default)]
 pub(super) struct ClusterState {
-    /// The name of the CSI driver whose objects the command may change.
+    /// The name of the CSI driver whose PVs and snapshots the recovery command may change.
     pub(super) driver: String,
     pub(super) objects: BTreeMap<ObjectKey, ApiObject>,
     pub(super) has_snapshot_api: bool,
-    /// The driver pods that have listed their images. The list includes all installations of
-    /// csi-driver-loop, because a disk can move between installations.
+    /// The driver pods that have reported their volume and snapshot images. The list covers all
+    /// installations of csi-driver-loop in the cluster, because a disk can move between
+    /// installations.
     pub(super) drivers: Vec<NodeDriver>,
-    /// The nodes that may have images but could not list them, each with the reason.
+    /// The nodes whose driver pod could not be asked for its volume and snapshot images. The key is
+    /// the node's name, and the value is the reason.
     pub(super) unreachable: BTreeMap<String, String>,
 }
 
-/// The driver pod of one installation on one node, with the images that the pod has listed.
+/// One pod of csi-driver-loop, with the volume and snapshot images that the pod has reported for
+/// its node.
 #[derive(Clone)]
 pub(super) struct NodeDriver {
     pub(super) pod: DriverPod,
@@ -38,7 +42,8 @@ pub(super) struct NodeDriver {
 /// A pod that runs csi-driver-loop.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct DriverPod {
-    /// The name of the CSI driver, which identifies the installation.
+    /// The CSI driver name of this pod. Each installation of csi-driver-loop in a cluster has its
+    /// own name.
     pub(super) driver: String,
     pub(super) node: String,
     pub(super) namespace: String,
@@ -72,7 +77,8 @@ pub(super) struct ListedImage {
     /// Whether the volume was created for ReadWriteOncePod.
     #[serde(default)]
     pub(super) single_pod: bool,
-    /// The mount options of the volume's StorageClass, or `None` if the image does not record them.
+    /// The mount options of the volume's StorageClass, or `None` if the image's metadata file does
+    /// not have them.
     pub(super) mount_options: Option<Vec<String>>,
     /// The creation time of the image, in seconds since 1970.
     pub(super) created: Option<u64>,
@@ -81,12 +87,14 @@ pub(super) struct ListedImage {
     pub(super) created_for: Option<String>,
 }
 
-/// A disk that has images according to a node's records, but that no pool of the node can use.
+/// A disk that had images when its node last used it, but that no pool of the node can use now, for
+/// example because the disk is not mounted.
 #[derive(Clone, Deserialize)]
 pub(super) struct MissingDisk {
     pub(super) id: String,
     pub(super) pool: String,
-    /// The IDs of the images on the disk, or `None` if the node has not recorded them.
+    /// The CSI IDs of the images on the missing disk, or `None` if the node has saved no list of
+    /// these images.
     pub(super) images: Option<Vec<String>>,
 }
 
@@ -97,10 +105,11 @@ pub(super) struct LocatedImage<'a> {
     pub(super) image: &'a ListedImage,
 }
 
-/// A PV that an interrupted `move-volumes` has saved in a ConfigMap.
+/// A PV that the command `move-volumes` has saved in a ConfigMap before the command was
+/// interrupted.
 pub(super) struct InterruptedMove<'a> {
     pub(super) config_map: &'a ApiObject,
-    /// The PV as it was before the move began.
+    /// The PV as it was before the command `move-volumes` began to replace it.
     pub(super) pv: ApiObject,
 }
 
@@ -115,7 +124,8 @@ impl ClusterState {
         from_first.take_while(move |object| object.kind == kind)
     }
 
-    /// Returns the PVs, VolumeSnapshotContents or classes that belong to the selected CSI driver.
+    /// Returns the objects of one kind that belong to the CSI driver `self.driver`. The kind is PV,
+    /// VolumeSnapshotContent, StorageClass or VolumeSnapshotClass.
     pub(super) fn of_this_driver(&self, kind: ObjectKind) -> impl Iterator<Item = &ApiObject> {
         self.all(kind).filter(|object| object.driver() == self.driver)
     }
@@ -124,7 +134,8 @@ impl ClusterState {
         self.objects.contains_key(&ObjectKind::Node.key("", name))
     }
 
-    /// Returns the pod and the image list of the selected CSI driver on a node.
+    /// Returns the pod of the CSI driver `self.driver` on a node, with the images that the pod has
+    /// reported. Returns `None` if no pod on that node has reported its images.
     pub(super) fn driver_on(&self, node: &str) -> Option<&NodeDriver> {
         self.drivers
             .iter()
@@ -174,8 +185,8 @@ impl ClusterState {
             .filter(|pod| !pod.string_at("/spec/nodeName").is_empty() && uses_pvc(pod, pvc.name()))
     }
 
-    /// Returns the PVs of the selected CSI driver that an interrupted `move-volumes` has saved in
-    /// ConfigMaps.
+    /// Returns the PVs that the command `move-volumes` has saved in ConfigMaps before it was
+    /// interrupted. The result has only PVs of the CSI driver `self.driver`.
     pub(super) fn interrupted_moves(&self) -> impl Iterator<Item = InterruptedMove<'_>> {
         self.all(ObjectKind::ConfigMap).filter_map(|config_map| {
             let text = config_map.json["data"][MOVE_DATA_KEY].as_str()?;
@@ -190,7 +201,8 @@ impl ClusterState {
         objects.map(|object| (object.image_name(), object)).collect()
     }
 
-    /// Fails if the driver on a node that `is_chosen` selects could not list its images.
+    /// Fails if the driver pod of a node could not be asked for its images. The check covers only
+    /// the nodes for whose name `is_chosen` returns true.
     fn check_reachable(&self, is_chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         let nodes = self.unreachable.iter().filter(|(node, _)| is_chosen(node));
         let lines = String::from_iter(nodes.map(|(node, reason)| format!("\n  {node}: {reason}")));
@@ -202,8 +214,9 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Fails if a node that `is_chosen` selects may have unlisted images, because its driver is
-    /// unreachable or one of its pools cannot be read.
+    /// Fails if the list of a node's images may be incomplete, because the node's driver pod is
+    /// unreachable or one of its pools cannot be read. The check covers only the nodes for whose
+    /// name `is_chosen` returns true.
     pub(super) fn check_all_images_listed(
         &self,
         is_chosen: impl Fn(&str) -> bool,
@@ -248,8 +261,9 @@ impl LocatedImage<'_> {
         format!("pool {} of {}", self.image.pool, self.pod.node)
     }
 
-    /// Returns the image if it has exactly one copy, and that copy is undamaged and belongs to
-    /// `driver`. Otherwise, the error explains why no PV or snapshot can point to the image.
+    /// Returns the only element of `copies`, which lists all places where one image was found.
+    /// Fails with a message if there are several places, if the image is damaged, or if it belongs
+    /// to another CSI driver than `driver`.
     pub(super) fn single_usable_copy(copies: &[Self], driver: &str) -> Result<Self, String> {
         let [copy] = copies else {
             let locations = Vec::from_iter(copies.iter().map(Self::describe_location));

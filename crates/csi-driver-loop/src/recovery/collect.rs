@@ -16,9 +16,10 @@ use super::object::{ApiObject, ObjectKind, SNAPSHOT_API};
 /// How many kubectl processes run at once to list the images of the nodes.
 const PARALLEL_LISTINGS: usize = 8;
 
-/// Reads the relevant API objects, and the images that each pod of csi-driver-loop reports.
+/// Reads the input of a recovery command: API objects such as PVs, PVCs and pods, and the volume
+/// and snapshot images that each pod of csi-driver-loop reports.
 ///
-/// `driver` is the name of the installation whose objects the command may change.
+/// `driver` is the name of the CSI driver whose objects the command may change.
 pub(super) fn collect_cluster_state(
     kubectl: &Kubectl,
     driver: &str,
@@ -73,7 +74,8 @@ pub(super) fn collect_cluster_state(
     Ok(cluster)
 }
 
-/// Returns one pod of csi-driver-loop for each installation and node, and prefers running pods.
+/// Returns the pods of csi-driver-loop, at most one for each combination of driver name and node.
+/// Among several pods, a running pod is preferred.
 fn driver_pods(cluster: &ClusterState) -> Vec<DriverPod> {
     let mut pods = Vec::from_iter(cluster.all(ObjectKind::Pod));
     pods.sort_by_key(|pod| (pod.string_at("/status/phase") != "Running", pod.is_terminating()));

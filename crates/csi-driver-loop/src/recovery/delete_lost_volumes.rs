@@ -10,9 +10,11 @@ use super::cluster_state::{ClusterState, InterruptedMove, NodeDriver};
 use super::object::{ApiObject, ObjectKind, image_name};
 use super::plan::{Change, Plan};
 
-/// Computes the plan of `delete-lost-volumes` for a node.
+/// Computes the changes of the command `delete-lost-volumes`, which deletes the PVCs, PVs and
+/// snapshots of `node` whose images no longer exist.
 ///
-/// `lost_disks` are the IDs of the node's missing disks that the operator has declared lost.
+/// `lost_disks` are the IDs of the node's missing disks that the operator has declared permanently
+/// lost with `--disk`.
 pub(super) fn plan(
     cluster: &ClusterState,
     node: &str,
@@ -75,8 +77,9 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// Returns the names of the images that must all be gone before a PV or VolumeSnapshotContent
-/// counts as lost.
+/// Returns the names of the images that a PV or VolumeSnapshotContent depends on: its own image,
+/// and for an unfinished snapshot also the image of the source volume. The object may be deleted
+/// only if none of these images exists.
 fn relevant_image_names(object: &ApiObject) -> Vec<String> {
     let mut names = vec![object.image_name()];
     // A snapshot that is being taken has no image yet, and is lost only with its source volume.
@@ -86,8 +89,8 @@ fn relevant_image_names(object: &ApiObject) -> Vec<String> {
     names
 }
 
-/// Returns a message if an image may be on a missing disk that the operator has not declared lost.
-/// Returns `None` if no such disk exists.
+/// Returns a message if an image may be on a missing disk that could still come back, and otherwise
+/// `None`. `lost_disks` are the disks of `node` that the operator has declared permanently lost.
 fn missing_disk_reason(
     cluster: &ClusterState,
     image: &str,
@@ -113,11 +116,11 @@ fn missing_disk_reason(
     None
 }
 
-/// Returns the steps that delete a PV with its PVC and pods, or a VolumeSnapshotContent with its
-/// VolumeSnapshot.
+/// Returns the API requests that delete a PV with its PVC and pods, or a VolumeSnapshotContent with
+/// its VolumeSnapshot.
 ///
-/// The PV or VolumeSnapshotContent is deleted last, because after an interruption the next run
-/// finds the other objects through it.
+/// The PV or VolumeSnapshotContent is deleted last. If the command is interrupted and run again, it
+/// needs that object to find the remaining objects.
 fn deletion_change(cluster: &ClusterState, object: &ApiObject) -> Change {
     let mut change = Change::new(String::new());
     // With the policy Retain, nothing asks the driver to delete the image, even if the disk returns
@@ -161,8 +164,8 @@ mod tests {
     const KEPT_LINE: &str =
         "note: volumes and snapshots that are kept because node-1 still has them: 1";
 
-    /// Returns a cluster in which the disk fast-1 of node-1 is missing. That disk has the volume of
-    /// the PVC `lost`.
+    /// Returns a cluster in which the disk `fast-1` of `node-1` is missing. That disk has the
+    /// volume of a PVC named `lost`.
     fn cluster_with_missing_disk() -> ClusterState {
         let mut cluster = cluster_with_nodes(&["node-1", "node-2"]);
         cluster.add_bound_pvc("node-1/fast-1/pvc-1", "lost");

@@ -43,8 +43,8 @@ impl Kubectl {
 
     /// Returns the API versions that the cluster serves, one on each line.
     ///
-    /// This is the first request of a command. It can use the terminal, because a login plugin may
-    /// prompt the operator.
+    /// A recovery command sends this request first. kubectl therefore gets access to the terminal,
+    /// where a login plugin may prompt the operator.
     pub(super) fn api_versions(&self) -> anyhow::Result<String> {
         let mut command = self.command(&["api-versions"]);
         let output = command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output();
@@ -80,7 +80,8 @@ impl Kubectl {
         self.run(&[&exec[..], &["--", "csi-driver-loop"], args].concat(), None)
     }
 
-    /// Sends one step of a plan to the cluster. A removal succeeds if its object is already gone.
+    /// Sends one request of a recovery command to the cluster. A request that deletes an object or
+    /// removes its finalizers also succeeds if the object no longer exists.
     pub(super) fn apply(&self, step: &Step) -> anyhow::Result<()> {
         let output = match step {
             Step::Create(object) => self.run(&["create", "--filename=-"], Some(&object.json))?,

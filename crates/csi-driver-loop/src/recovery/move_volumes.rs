@@ -18,14 +18,15 @@ use super::cluster_state::{
 use super::object::{ApiObject, MANAGED_BY, ObjectKind, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan, Step};
 
-/// The annotation that stores the original reclaim policy of a PV while the PV is being replaced
-/// and has the policy Retain.
+/// The annotation that stores the original reclaim policy of a PV. The command `move-volumes`
+/// temporarily sets the policy to Retain while it deletes and recreates the PV.
 const OLD_POLICY_ANNOTATION: &str = "csi-identity/reclaim-policy";
-/// The labels by which the driver on a node finds its PVs. A moved PV loses these labels, and the
-/// driver on the new node sets them again.
+/// The labels by which the driver on a node finds its PVs. The command `move-volumes` removes these
+/// labels from a PV, and the driver on the new node sets them again.
 const NODE_LABELS: [&str; 2] = ["csi.storage.k8s.io/drivername", "csi.storage.k8s.io/managed-by"];
 
-/// Computes the plan of `move-volumes` for the PVs and snapshots that point to the node `from`.
+/// Computes the changes of the command `move-volumes`, which updates the PVs and snapshots of the
+/// node `from` after their disk has moved to another node.
 pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
     // The old node may still use the images, and the new node may have only a backup.
     cluster.check_all_images_listed(|node| node == from)?;
@@ -85,11 +86,12 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
     Ok(plan)
 }
 
-/// Returns the PVs of the node `from` that an interrupted run has deleted and not yet created
-/// again.
+/// Returns the PVs of the node `from` that an interrupted run of the command `move-volumes` has
+/// deleted and not yet created again. Their content comes from the ConfigMaps in which that run has
+/// saved them.
 ///
-/// For each move that only lacks its last step, the function adds the deletion of the move's
-/// ConfigMap to the plan.
+/// If a saved PV has already been created again, the function adds the deletion of its ConfigMap to
+/// `plan`.
 fn resume_interrupted_moves(cluster: &ClusterState, from: &str, plan: &mut Plan) -> Vec<ApiObject> {
     let mut deleted_pvs = Vec::new();
     for InterruptedMove { config_map, pv } in cluster.interrupted_moves() {
@@ -110,8 +112,9 @@ fn resume_interrupted_moves(cluster: &ClusterState, from: &str, plan: &mut Plan)
     deleted_pvs
 }
 
-/// Adds a `forget-disk` step to the plan for each missing disk of the old node whose images are now
-/// all on other nodes.
+/// Adds a step to `plan` for each disk that has moved away from the node of `old_driver`, if all
+/// images of the disk are now on other nodes. The step runs the command `forget-disk`, so that the
+/// old node stops waiting for the disk.
 fn forget_moved_disks(
     old_driver: &NodeDriver,
     images: &BTreeMap<&str, Vec<LocatedImage<'_>>>,
@@ -132,10 +135,11 @@ fn forget_moved_disks(
     }
 }
 
-/// Returns the steps that replace a PV with a PV for the image `target`. Fails if a pod still uses
-/// the volume on the old node.
+/// Returns the API requests that replace `old_pv` with a PV for the image `target` on the new node.
+/// Fails if a pod still uses the volume on the old node.
 ///
-/// The summary of the returned change is empty, or is a remark that the caller appends to its text.
+/// The field `summary` of the result is normally empty. If the new PV gets another reclaim policy,
+/// the field says so, and [`plan`] appends this text to the line that it prints for the PV.
 fn move_volume(
     cluster: &ClusterState,
     old_pv: &ApiObject,
@@ -195,7 +199,8 @@ fn move_volume(
     Ok(change)
 }
 
-/// Fails if a pod that has not finished uses a PVC on the given node, and that node still exists.
+/// Fails if a pod on `node` uses the PVC. Pods in the phase Succeeded or Failed do not count, and
+/// neither do pods whose Node object was deleted.
 ///
 /// Such a pod may still write to the old disk, and Kubernetes never moves a pod to another node.
 fn check_no_pod_on_node(cluster: &ClusterState, pvc: &ApiObject, node: &str) -> Result<(), String> {
@@ -233,10 +238,11 @@ fn replacement_pv(
     ApiObject::new(ObjectKind::Pv, json!({"metadata": metadata, "spec": spec}))
 }
 
-/// Returns the steps that point a VolumeSnapshotContent to the image `target`.
+/// Returns the API requests that point a VolumeSnapshotContent to the image `target` on the new
+/// node.
 ///
-/// The snapshot ID changes last, because after an interruption the next run finds the
-/// VolumeSnapshotContent by its old ID.
+/// The snapshot ID changes last. If the command is interrupted and run again, it finds the
+/// VolumeSnapshotContent by the old ID.
 fn move_snapshot(content: &ApiObject, target: LocatedImage<'_>) -> Change {
     let mut change = Change::new(String::new());
     change.patch(content, json!({"metadata": {"labels": {MANAGED_BY: target.pod.node}}}));

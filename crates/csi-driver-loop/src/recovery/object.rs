@@ -6,8 +6,8 @@ use std::fmt;
 use serde_json::Value;
 
 pub(super) const SNAPSHOT_API: &str = "snapshot.storage.k8s.io/v1";
-/// The annotation that names the node of a PVC's volume. The driver's admission policy lets only
-/// that node report an expansion.
+/// The PVC annotation that names the node of the PVC's volume. The driver's admission policy lets
+/// only that node update the PVC after an expansion.
 pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The label of a VolumeSnapshotContent that names the node which has the snapshot.
 pub(super) const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";

@@ -1,6 +1,9 @@
 //! Defines the plan of a recovery command: the requests that it will send, and what it leaves
 //! alone.
 //!
+//! A [`Plan`] is a list of changes. Each [`Change`] is one line for the operator, and consists of
+//! one or more requests, the [`Step`]s.
+//!
 //! A command can be interrupted after any step. Each command therefore orders its steps so that the
 //! next run computes the remaining steps from the state of the cluster.
 
@@ -15,17 +18,21 @@ use super::object::{ApiObject, ObjectKey};
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
-    /// Messages about things that the command leaves unchanged, and that need no action.
+    /// Messages about objects or disks that the recovery command leaves unchanged, and for which
+    /// the operator need not do anything.
     pub(super) notes: Vec<String>,
-    /// Messages about things that the command cannot handle, and that the operator has to resolve.
+    /// Messages about problems that the recovery command cannot solve, and that the operator has to
+    /// resolve by hand.
     pub(super) skipped: Vec<String>,
 }
 
-/// A group of steps that the operator sees as one line of the plan, such as moving one PVC.
+/// One change that a recovery command makes to the cluster, such as moving one PVC. The operator
+/// sees the change as one line, but it can consist of several API requests.
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) summary: String,
-    /// The original versions of the objects that the steps change or delete, for the backup file.
+    /// The Kubernetes objects that this change modifies or deletes, as they were before. The
+    /// recovery command writes them to a backup file.
     pub(super) backup: Vec<ApiObject>,
     pub(super) steps: Vec<Step>,
 }
@@ -50,7 +57,8 @@ pub(super) enum Step {
         key: ObjectKey,
         preconditions: Value,
     },
-    /// Runs `csi-driver-loop forget-disk` in a driver pod.
+    /// Runs `csi-driver-loop forget-disk` in a driver pod, so that the node stops waiting for a
+    /// missing disk and treats the disk's volumes as deleted.
     ForgetDisk {
         pod: DriverPod,
         disk: String,
@@ -58,7 +66,8 @@ pub(super) enum Step {
 }
 
 impl Plan {
-    /// Adds a message that the command cannot handle `subject`, so that the operator has to act.
+    /// Adds a message that the recovery command skips `subject`, such as a PVC, for the given
+    /// reason. The operator has to resolve the problem by hand.
     pub(super) fn skip(&mut self, subject: impl fmt::Display, reason: impl fmt::Display) {
         self.skipped.push(format!("{subject}: {reason}"));
     }
@@ -83,16 +92,19 @@ impl Change {
         Self { summary, backup: Vec::new(), steps: Vec::new() }
     }
 
-    /// Creates a change that runs `csi-driver-loop forget-disk` for a disk in a driver pod.
+    /// Creates a change that runs `csi-driver-loop forget-disk` in a driver pod, so that the node
+    /// stops waiting for a missing disk. `reason` is shown to the operator.
     pub(super) fn forget_disk(pod: &DriverPod, disk: &str, reason: &str) -> Self {
         let mut change = Self::new(format!("make {} forget the disk {disk}, {reason}", pod.node));
         change.steps.push(Step::ForgetDisk { pod: pod.clone(), disk: disk.to_owned() });
         change
     }
 
-    /// Returns whether this change must be postponed if an earlier change has failed.
+    /// Returns whether this change must be postponed if an earlier change of the same run has
+    /// failed.
     ///
-    /// This applies to `forget-disk`, which may run only when no remaining object expects the disk.
+    /// This is true for `forget-disk`, which makes a node treat the volumes of a disk as deleted.
+    /// That is safe only after all PVs and snapshots on the disk have been moved or deleted.
     pub(super) fn needs_earlier_changes(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, Step::ForgetDisk { .. }))
     }
@@ -135,11 +147,12 @@ impl Change {
         self.patch(object, json!({"metadata": {"finalizers": null}}));
     }
 
-    /// Adds the preconditions for a write to a patch, and adds the object to the backup before its
-    /// first write.
+    /// Adds the object's UID to `patch`, so that the API server rejects the patch if the object was
+    /// replaced. Returns the extended patch.
     ///
-    /// The first write requires the resourceVersion that is in the backup. Controllers react to
-    /// that write, so later writes require only the UID.
+    /// For the first write to an object, the function also adds the resourceVersion, and saves the
+    /// object for the backup file. Later writes need only the UID, because controllers react to the
+    /// first write and change the resourceVersion.
     fn add_preconditions(&mut self, object: &ApiObject, mut patch: Value) -> Value {
         patch["metadata"]["uid"] = object.uid().into();
         if !self.backup.iter().any(|saved| saved.key() == object.key()) {

@@ -28,14 +28,16 @@ pub(crate) struct Assignment {
     target: String,
 }
 
-/// An image that could be recovered for a certain PVC or VolumeSnapshot.
+/// An image that has no PV or snapshot in the cluster, and that the command `recover-volumes` could
+/// give to a certain PVC or VolumeSnapshot. Several images can compete for the same PVC.
 struct CandidateImage<'a> {
     located: LocatedImage<'a>,
-    /// Whether the operator or an interrupted run has chosen this image for the PVC or
-    /// VolumeSnapshot.
+    /// Whether this image was explicitly chosen for the PVC or VolumeSnapshot, either with
+    /// `--assign` or by an earlier run of the command that was interrupted. A chosen image wins
+    /// over newer images.
     is_chosen: bool,
-    /// The reason why the image cannot be recovered, if there is one. An unusable image still keeps
-    /// an older image from being recovered in its place.
+    /// The reason why the image cannot be recovered, such as damage, or `None` if it can. If the
+    /// newest image of a PVC has a problem, the command does not fall back to an older image.
     problem: Option<String>,
 }
 
@@ -52,8 +54,9 @@ impl FromStr for Assignment {
     }
 }
 
-/// Computes the plan of `recover-volumes`. `assign` and `except` are the values of the flags with
-/// these names.
+/// Computes the changes of the command `recover-volumes`, which creates PVs and snapshots for
+/// images that have none. `assign` and `except` are the values of the flags `--assign` and
+/// `--except`.
 pub(super) fn plan(
     cluster: &ClusterState,
     assign: &[Assignment],
@@ -88,8 +91,11 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// Returns the steps that recover the best of the candidate images for one PVC or VolumeSnapshot.
-/// Adds a "skip" message to the plan for each image that is not recovered.
+/// Picks one of the images that compete for the PVC or VolumeSnapshot `key`: the explicitly chosen
+/// image, or else the newest. Returns the API requests that create the objects for that image, or
+/// `None` if no image can be used.
+///
+/// Adds a message to `plan` for each image that is not recovered.
 fn recover_best_candidate(
     cluster: &ClusterState,
     key: &ObjectKey,
@@ -131,8 +137,9 @@ fn recover_best_candidate(
     recovery
 }
 
-/// Returns the images that lack objects in the cluster, grouped by the PVC or VolumeSnapshot that
-/// they should get. Adds messages to the plan for images that are left out.
+/// Returns the images for which a PV or snapshot has to be created, grouped by the PVC or
+/// VolumeSnapshot that each image should belong to. Adds messages to `plan` for images that are
+/// left out.
 fn find_candidates<'a>(
     cluster: &'a ClusterState,
     assign: &[Assignment],
@@ -199,8 +206,8 @@ fn find_candidates<'a>(
     Ok(candidates)
 }
 
-/// Returns the images of the selected CSI driver by name, without the images in `--except`. Fails
-/// if `--assign` or `--except` names an image that does not exist.
+/// Returns the images of the CSI driver `cluster.driver` by name, without the images in `--except`.
+/// Fails if `--assign` or `--except` names an image that does not exist.
 fn select_images<'a>(
     cluster: &'a ClusterState,
     assign: &[Assignment],
@@ -230,11 +237,12 @@ fn pvcs_by_volume_name(cluster: &ClusterState) -> HashMap<String, Vec<&ApiObject
     pvcs
 }
 
-/// Handles an image that already has a PV or VolumeSnapshotContent, which is `owner`.
+/// Checks whether anything remains to be created for an image that already has a PV or
+/// VolumeSnapshotContent, which is `owner`.
 ///
-/// Returns the key of the VolumeSnapshot that an interrupted run has yet to create. In all other
-/// cases there is nothing to create: the function returns `None`, and reports any problem in the
-/// plan.
+/// Normally nothing remains: the function returns `None`, and adds any problem to `plan`. If an
+/// interrupted run of the command has created a VolumeSnapshotContent but not its VolumeSnapshot,
+/// the function returns the key of that VolumeSnapshot.
 fn check_existing_owner(
     cluster: &ClusterState,
     owner: &ApiObject,
@@ -274,11 +282,11 @@ fn check_existing_owner(
     None
 }
 
-/// Returns the steps that create a PV for an image, reserved for the PVC `key`.
+/// Returns the API requests that create a PV for an image, reserved for the PVC `key`.
 ///
-/// The steps create no PVC, because most fields of a PVC are immutable and the image does not
-/// record them. An existing PVC gets the PV's name first. Otherwise, the provisioner could give
-/// that PVC a new volume in the meantime.
+/// The requests create no PVC, because most fields of a PVC are immutable and the image's metadata
+/// does not have them. If the PVC exists, the first request sets its `volumeName`, so that the
+/// provisioner does not give it a new volume in the meantime.
 fn recover_volume(
     cluster: &ClusterState,
     key: &ObjectKey,
@@ -476,8 +484,8 @@ fn mount_options(class: &ApiObject) -> Vec<String> {
     serde_json::from_value(class.json["mountOptions"].clone()).unwrap_or_default()
 }
 
-/// Returns whether a StorageClass can have an image's filesystem. That is true if the filesystems
-/// are equal, if the class specifies none, or if the image is a raw block volume.
+/// Returns whether the `fstype` of a StorageClass fits an image. That is true if the image has this
+/// filesystem, if the StorageClass specifies no filesystem, or if the image is a raw block volume.
 fn allows_filesystem_of(class: &ApiObject, image: &ListedImage) -> bool {
     let requested = class.json["parameters"]["csi.storage.k8s.io/fstype"].as_str();
     match (requested, image.fs.as_deref()) {
@@ -541,7 +549,7 @@ mod tests {
         cluster.add(ObjectKind::StorageClass, class);
     }
 
-    /// Adds the unbound PVC `default/data` with the given StorageClass, and returns its JSON.
+    /// Adds the unbound PVC `default/data` with the given StorageClass, and returns the PVC's JSON.
     fn add_pending_pvc<'a>(cluster: &'a mut ClusterState, class: &str) -> &'a mut Value {
         let spec = json!({
             "storageClassName": class,
@@ -563,7 +571,8 @@ mod tests {
         plan(cluster, &[], &[])
     }
 
-    /// Asserts that a plan has as many lines as `expected`, and that each line contains its text.
+    /// Asserts that `lines` and `expected` have the same length, and that each line contains the
+    /// text at the same position in `expected`.
     fn assert_lines_contain(lines: &[String], expected: &[&str]) {
         let matches = lines.iter().zip(expected).all(|(line, part)| line.contains(part));
         assert!(matches && lines.len() == expected.len(), "{lines:#?}\nexpected {expected:#?}");

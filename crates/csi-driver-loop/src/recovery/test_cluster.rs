@@ -10,7 +10,7 @@ use super::plan::{Plan, Step};
 
 pub(super) const DRIVER: &str = "loop.csi.internal";
 
-/// A function that changes the example cluster for one case of a table-driven test.
+/// A function that changes the simulated cluster for one row of a table-driven test.
 pub(super) type StateEdit = fn(&mut ClusterState);
 
 /// Returns a cluster with the given nodes. Each node has a driver pod, and no images.
@@ -33,14 +33,16 @@ pub(super) fn cluster_with_nodes(nodes: &[&str]) -> ClusterState {
     cluster
 }
 
-/// Returns the lines that a command prints for a plan, or the lines of its error message.
+/// Returns the lines that a recovery command prints for its planned changes. If `plan` is an error,
+/// returns the lines of the error message.
 pub(super) fn plan_lines(plan: anyhow::Result<Plan>) -> Vec<String> {
     let text = plan.map_or_else(|error| error.to_string(), |plan| plan.to_string());
     text.lines().map(|line| line.trim().to_owned()).collect()
 }
 
-/// Interrupts a command after each possible step, and asserts that running the command again gives
-/// the same objects as an uninterrupted run. Returns the cluster after an uninterrupted run.
+/// Simulates interrupting a recovery command after each of its API requests, and asserts that
+/// running the command again gives the same objects as an uninterrupted run. Returns the cluster
+/// after an uninterrupted run.
 pub(super) fn check_interruptions(
     cluster: &ClusterState,
     make_plan: fn(&ClusterState) -> anyhow::Result<Plan>,
@@ -130,8 +132,9 @@ impl ClusterState {
         self.add(ObjectKind::Pod, json!({"metadata": metadata, "spec": spec}));
     }
 
-    /// Adds an image to the node that the image's ID names. `created_for` is the `namespace/name`
-    /// of the image's PVC or VolumeSnapshot, or is empty.
+    /// Adds a volume or snapshot image to the node whose name is the first part of `id`.
+    /// `created_for` is the `namespace/name` of the image's PVC or VolumeSnapshot, or is empty if
+    /// that is unknown.
     pub(super) fn add_image(&mut self, id: &str, created_for: &str) -> &mut ListedImage {
         let images = &mut self.listing(id.split('/').next().unwrap()).images;
         images.push(ListedImage {
@@ -163,8 +166,9 @@ impl ClusterState {
         self.drivers.retain(|driver| driver.pod.node != node);
     }
 
-    /// Applies one step of a plan as the API server would. Panics if the step would make Kubernetes
-    /// delete an image, or if a precondition of the step fails.
+    /// Applies one request of a recovery command to the simulated cluster, as the API server would.
+    /// Panics if the request would make Kubernetes delete a volume's or snapshot's data, or if a
+    /// precondition of the request fails.
     pub(super) fn apply(&mut self, step: &Step) {
         match step {
             Step::Create(object) => self.add(object.kind, object.json.clone()),

@@ -3,6 +3,9 @@
 //! A thick volume needs space for its holes. While the volume may share blocks with another image,
 //! it also needs its whole size, because a filesystem can allocate much more than the shared bytes
 //! that a pod overwrites. Thin volumes have no guarantee, and snapshots are never written.
+//!
+//! The *need* of an image is the free space that must stay reserved for that image. A *family* is a
+//! group of images that may share disk blocks through reflinks.
 
 use std::collections::HashMap;
 
@@ -28,8 +31,9 @@ pub(crate) enum CopyOnWrite {
     /// Overwriting needs new blocks while another image may share blocks with this image.
     #[default]
     WhileShared,
-    /// Overwriting may always need new blocks. This applies on Btrfs without the attribute `C`, and
-    /// to a reflink for which an earlier driver version has not recorded the related images.
+    /// Overwriting may need new blocks at any time. This applies on Btrfs unless copy-on-write is
+    /// turned off (`chattr +C`). It also applies to a reflink copy from an earlier driver version,
+    /// because the driver does not know which images share its blocks.
     Always,
 }
 
