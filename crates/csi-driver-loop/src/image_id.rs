@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parsing_fails_for_an_id_of_another_node_and_returns_none_for_a_malformed_id() {
+    fn parsing_a_volume_id_fails_if_it_names_another_node_and_returns_none_if_it_is_malformed() {
         for text in ["node-10/pvc-1", "node-10/fast-1/pvc-1"] {
             let error = ImageId::parse(text, "node-1").unwrap_err();
             assert_eq!(error.message(), format!("{text} is on node node-10"));
@@ -113,7 +113,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_formatted_id_fits_in_128_bytes_and_parses_to_the_same_value(
+        fn a_volume_id_fits_in_128_bytes_and_is_unchanged_after_formatting_and_parsing(
             node in "[a-z./-]{1,63}",
             pool in proptest::option::of("[a-z0-9-]{1,63}"),
             name in "[a-z][a-z0-9. -]{0,44}",
@@ -126,7 +126,7 @@ mod tests {
         }
 
         #[test]
-        fn a_parsed_image_name_never_contains_a_slash_or_starts_with_a_dot(rest in "(/|\\.|a|\0|ä){0,8}") {
+        fn the_file_name_parsed_from_a_volume_id_never_contains_a_slash_or_starts_with_a_dot(rest in "(/|\\.|a|\0|ä){0,8}") {
             if let Some(id) = ImageId::parse_for_any_node(&format!("n/{rest}"), "n") {
                 prop_assert!(!id.name.contains(['/', '\0']) && !id.name.starts_with('.'));
             }

@@ -462,7 +462,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_formatted_with_a_binary_unit_and_at_most_one_decimal() {
+    fn the_list_command_formats_sizes_with_a_binary_unit_and_at_most_one_decimal() {
         let sizes = [0, 4096, 100 << 20, 3 << 29, 2000 << 40].map(format_size);
         assert_eq!(sizes, ["0", "4Ki", "100Mi", "1.5Gi", "2000Ti"]);
     }

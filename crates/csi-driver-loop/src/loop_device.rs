@@ -412,7 +412,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn release_detaches_a_device_that_another_program_briefly_has_open() {
+    fn detaching_a_loop_device_succeeds_even_if_another_program_briefly_has_the_device_open() {
         let (_dir, image) = create_image();
         let device = attach(&image);
         let device_file = fs::File::open(device.path()).unwrap();
@@ -427,7 +427,8 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_device_reused_for_another_image_with_the_same_name_is_not_found_for_the_first_image() {
+    fn looking_up_the_loop_device_of_an_image_ignores_a_device_reused_for_a_file_of_the_same_name()
+    {
         let (_first_dir, image) = create_image();
         let (_second_dir, other_image) = create_image();
         let device = attach(&image);

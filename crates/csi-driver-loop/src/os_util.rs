@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernels_before_5_10_are_rejected() {
+    fn the_kernel_version_check_rejects_linux_older_than_5_10() {
         for release in ["5.10.0-38-amd64", "5.10", "6.1.0", "6.18.44-fc", "7-rc1"] {
             check_kernel_version(release).unwrap();
         }

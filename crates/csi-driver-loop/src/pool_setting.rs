@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parsing_a_pool_setting_requires_a_valid_name_and_an_absolute_path() {
+    fn the_pool_flag_requires_a_valid_pool_name_and_an_absolute_path() {
         let PoolSetting { name, dir } = "fast-1=/mnt/a=b".parse().unwrap();
         assert_eq!((&*name, &*dir), ("fast-1", Path::new("/mnt/a=b")));
         for (text, expected) in [

@@ -465,7 +465,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn datasets_of_one_zpool_and_subvolumes_of_one_btrfs_share_their_free_space() {
+    fn space_accounting_treats_datasets_of_one_zpool_or_subvolumes_of_one_btrfs_as_a_single_disk() {
         let mounts = Mounts::parse(
             b"1 0 0:30 / / rw - zfs rpool/ROOT rw\n2 1 0:31 / /a rw - zfs rpool/data rw\n\
               3 1 0:32 / /b rw - zfs tank rw\n\

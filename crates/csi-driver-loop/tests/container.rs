@@ -37,7 +37,8 @@ fn mount_flags(path: &str) -> StatVfsMountFlags {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn mount_flags_of_each_pod_reach_the_host_from_the_driver_container() {
+async fn node_publish_inside_a_container_makes_the_mount_flags_of_each_pod_take_effect_on_the_host()
+{
     for namespaces in [WITH_HOST_PID, WITHOUT_HOST_PID] {
         let mut node = start_in_container(namespaces, "true").await;
         // `mount` tries to record the last two options in /run, which is read-only.
@@ -65,7 +66,8 @@ async fn mount_flags_of_each_pod_reach_the_host_from_the_driver_container() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publish_fails_if_the_mount_does_not_propagate_to_the_host() {
+async fn node_publish_fails_if_the_mount_does_not_propagate_from_the_driver_container_to_the_host()
+{
     for (namespaces, mistake) in [
         (WITH_HOST_PID, "mount --make-slave kubelet"),
         (WITHOUT_HOST_PID, "mount --make-private kubelet"),
@@ -87,7 +89,7 @@ async fn publish_fails_if_the_mount_does_not_propagate_to_the_host() {
 /// Simulates Linux 4.19 with `strace`, which fails the newer system calls that csi-node uses.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn on_an_old_kernel_each_unsupported_check_is_logged_once() {
+async fn the_driver_logs_only_once_each_mount_check_that_an_old_kernel_does_not_support() {
     let calls = "openat2,fsopen,pidfd_open";
     let strace = format!("strace -f -o /dev/null -e trace={calls} -e inject={calls}:error=ENOSYS");
     let mut node = start_in_container(WITH_HOST_PID, &format!("set -- {strace} \"$@\"")).await;
@@ -109,7 +111,8 @@ async fn on_an_old_kernel_each_unsupported_check_is_logged_once() {
 /// volume above the kubelet's directory creates such copies.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn duplicate_mounts_in_the_container_do_not_block_unstaging_or_deletion() {
+async fn unstage_and_delete_succeed_even_if_the_driver_container_has_duplicate_mounts_of_the_volume()
+ {
     let hidden =
         "mount --rbind kubelet other; mount --make-rprivate kubelet; mount --move other kubelet";
     for copies in [hidden, "mount --rbind --make-rprivate kubelet other"] {

@@ -131,7 +131,7 @@ async fn invalid_create_volume_requests_fail_and_leave_no_files() {
 
 #[tokio::test]
 #[ignore = "needs mkfs.ext4"]
-async fn storage_class_parameters_are_accepted_in_different_letter_cases() {
+async fn create_volume_accepts_storage_class_parameters_in_upper_and_lower_case() {
     let mut node = TestNode::start().await;
     for (number, (key, value)) in
         [("fsType", "ext4"), ("fstype", "EXT4"), ("thin", "True")].into_iter().enumerate()
@@ -145,7 +145,7 @@ async fn storage_class_parameters_are_accepted_in_different_letter_cases() {
 }
 
 #[tokio::test]
-async fn requested_sizes_are_rounded_to_whole_sectors_within_the_limit() {
+async fn create_volume_rounds_the_size_to_whole_sectors_without_exceeding_limit_bytes() {
     let mut node = TestNode::start().await;
     for (required, limit, expected) in [
         (16_777_217, 0, Ok(16_781_312)),
@@ -168,7 +168,7 @@ async fn requested_sizes_are_rounded_to_whole_sectors_within_the_limit() {
 }
 
 #[tokio::test]
-async fn maximum_volume_size_exceeds_the_free_space_only_for_thin_volumes() {
+async fn get_capacity_reports_a_maximum_volume_size_above_the_free_space_only_for_thin_volumes() {
     let mut node = TestNode::start().await;
     for thin in [false, true] {
         let parameters = [("thin".to_owned(), thin.to_string())].into();

@@ -23,7 +23,7 @@ async fn list_volume_ids(node: &mut TestNode) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn volumes_and_snapshots_that_the_first_release_created_are_listed() {
+async fn the_driver_lists_volumes_and_snapshots_that_the_oldest_driver_version_created() {
     let mut node = start_with_format_1().await;
     let all = ["ext4", "raw", "restored", "thin", "xfs"].map(|name| format!("node-1/{name}"));
     assert_eq!(list_volume_ids(&mut node).await, all);
@@ -40,7 +40,7 @@ async fn volumes_and_snapshots_that_the_first_release_created_are_listed() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn volumes_that_the_first_release_created_can_be_staged_with_their_data() {
+async fn volumes_that_the_oldest_driver_version_created_can_be_staged_and_still_have_their_data() {
     let mut node = start_with_format_1().await;
     for (name, size, text) in [
         ("ext4", 16 * MIB, "ext4\n"),
@@ -76,7 +76,7 @@ async fn volumes_that_the_first_release_created_can_be_staged_with_their_data() 
 }
 
 #[tokio::test]
-async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
+async fn startup_removes_the_temporary_files_of_interrupted_csi_calls_and_keeps_all_other_files() {
     let mut node = TestNode::start().await;
     for name in ["whole", "no-json", "no-img", "empty-json", "finished"] {
         node.create(create_request(name, MIB, block_capability())).await.unwrap();
@@ -134,7 +134,8 @@ async fn startup_removes_only_the_temporary_files_of_interrupted_calls() {
 }
 
 #[tokio::test]
-async fn a_second_driver_on_the_same_directory_is_live_but_not_ready_until_the_first_exits() {
+async fn a_second_driver_with_the_same_data_directory_is_live_but_not_ready_until_the_first_driver_exits()
+ {
     let mut first = TestNode::start().await;
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let temp_dir = tempfile::tempdir().unwrap();
@@ -161,7 +162,8 @@ async fn a_second_driver_on_the_same_directory_is_live_but_not_ready_until_the_f
 }
 
 #[tokio::test]
-async fn a_second_driver_takes_over_the_socket_and_keeps_its_http_port_when_the_first_exits() {
+async fn when_the_first_driver_exits_a_waiting_second_driver_takes_over_the_csi_socket_and_still_serves_http()
+ {
     let mut first = TestNode::start().await;
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let second = spawn_driver(&first.endpoint(), &first.data_dir, &["--http-endpoint", &port]);
@@ -175,7 +177,7 @@ async fn a_second_driver_takes_over_the_socket_and_keeps_its_http_port_when_the_
 /// Checks that startup stays fast. One `losetup` process for each volume would take more than ten
 /// seconds.
 #[tokio::test]
-async fn starting_with_1000_volumes_never_runs_losetup() {
+async fn driver_startup_with_1000_existing_volumes_never_runs_losetup() {
     let mut node = TestNode::start().await;
     node.kill();
     for number in 0..1000 {

@@ -22,7 +22,7 @@ fn read_test_file(node: &TestNode, volume: &Volume) -> String {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_filesystem_that_was_shut_down_can_be_unstaged_and_staged_again() {
+async fn a_volume_can_be_unstaged_and_staged_again_after_a_forced_shutdown_of_its_xfs_filesystem() {
     let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "xfs").await;
     let target = node.path("target");
@@ -38,7 +38,7 @@ async fn a_filesystem_that_was_shut_down_can_be_unstaged_and_staged_again() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_failed_stage_leaves_no_mount_and_no_loop_device() {
+async fn a_failed_node_stage_leaves_no_mount_and_no_loop_device() {
     let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     node.replace_tool("mount", "echo no >&2; exit 1");
@@ -70,7 +70,8 @@ async fn a_volume_can_still_be_staged_after_its_filesystem_fails_to_grow() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_larger_clone_grows_on_retry_if_resize2fs_is_killed_at_any_write() {
+async fn retrying_node_stage_finishes_growing_the_filesystem_of_a_clone_after_resize2fs_was_killed()
+{
     let mut node = TestNode::start().await;
     let source =
         node.create(create_request("source", 16 * MIB, mount_capability(""))).await.unwrap();
@@ -131,7 +132,8 @@ async fn a_larger_clone_grows_on_retry_if_resize2fs_is_killed_at_any_write() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn staging_repairs_minor_filesystem_damage_and_returns_data_loss_for_severe_damage() {
+async fn node_stage_repairs_minor_filesystem_damage_and_returns_a_data_loss_error_for_severe_damage()
+ {
     let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     let image = node.data_dir.join("volumes/pvc-1.img");
@@ -153,7 +155,8 @@ async fn staging_repairs_minor_filesystem_damage_and_returns_data_loss_for_sever
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_filesystem_that_a_user_made_on_a_raw_volume_can_be_restored_and_mounted() {
+async fn a_snapshot_of_a_raw_block_volume_that_its_user_formatted_can_be_restored_as_a_filesystem_volume()
+ {
     let mut node = TestNode::start().await;
     // These filesystems have sectors of 512 bytes or blocks of 1024 bytes.
     for (name, fs_type) in [("xfs", "xfs"), ("ext4", "ext4"), ("other", "xfs")] {
@@ -176,7 +179,8 @@ async fn a_filesystem_that_a_user_made_on_a_raw_volume_can_be_restored_and_mount
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_single_pod_volume_is_published_even_if_propagation_shows_the_mount_at_two_paths() {
+async fn node_publish_of_a_read_write_once_pod_volume_succeeds_even_if_propagation_duplicates_its_mounts()
+ {
     let mut node = TestNode::start().await;
     let temp_dir = path_str(node.temp_dir.path()).to_owned();
     let second = node.path("second");
@@ -205,7 +209,7 @@ async fn a_single_pod_volume_is_published_even_if_propagation_shows_the_mount_at
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_thick_volume_on_a_full_btrfs_disk_can_be_overwritten() {
+async fn overwriting_data_in_a_preallocated_volume_succeeds_even_if_its_btrfs_disk_is_full() {
     let mut node = TestNode::with_disk("btrfs", "1200M").await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     node.stage(&volume, mount_capability("")).await.unwrap();
@@ -240,7 +244,8 @@ async fn a_snapshot_on_btrfs_shares_blocks_with_its_volume() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_pod_gets_its_own_volume_even_if_another_filesystem_is_mounted_at_its_paths() {
+async fn a_pod_sees_its_volume_even_if_another_filesystem_was_mounted_at_the_staging_and_target_paths()
+ {
     let mut node = TestNode::start().await;
     let volume = create_with_file(&mut node, "pvc-1", "ext4").await;
     let staged = node.staging_path(&volume);

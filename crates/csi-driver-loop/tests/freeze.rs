@@ -53,7 +53,8 @@ async fn cloning_a_volume_that_a_backup_tool_has_frozen_succeeds_and_leaves_it_f
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn after_a_crash_during_a_snapshot_the_driver_thaws_only_its_own_freeze() {
+async fn after_a_crash_during_a_snapshot_the_driver_unfreezes_the_volume_unless_another_program_froze_it()
+ {
     let mut node = TestNode::start().await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
     let kill = "kill -KILL $PPID";
@@ -115,7 +116,8 @@ async fn startup_thaws_a_volume_that_an_earlier_driver_version_left_frozen() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_snapshot_is_aborted_if_its_volume_is_written_during_the_copy() {
+async fn create_snapshot_returns_aborted_if_the_source_volume_is_written_while_its_data_is_copied()
+{
     let mut node = TestNode::with_disk("ext4", "512M").await;
     let volume =
         node.create(create_request("pvc-1", 128 * MIB, mount_capability(""))).await.unwrap();
@@ -150,7 +152,7 @@ async fn a_snapshot_is_aborted_if_its_volume_is_written_during_the_copy() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
+async fn create_snapshot_unfreezes_the_source_volume_even_if_the_disk_fails_during_the_snapshot() {
     let mut node = TestNode::with_disk("xfs", "512M").await;
     let (volume, staging_path) = create_staged_volume(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
@@ -165,7 +167,7 @@ async fn a_volume_is_thawed_if_its_disk_fails_during_the_copy() {
 /// while it is frozen.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_were_deleted() {
+async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_in_the_volume_were_deleted() {
     let mut node = TestNode::with_disk("ext4", "256M").await;
     let (volume, path) = create_staged_volume(&mut node, "ext4").await;
     let file = |number| format!("{path}/{number}");
@@ -181,7 +183,7 @@ async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_were_delete
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn stopping_the_driver_during_a_freeze_leaves_the_volume_thawed() {
+async fn a_driver_that_gets_sigterm_while_freezing_a_volume_for_a_snapshot_unfreezes_the_volume() {
     let mut node = TestNode::start().await;
     let (volume, path) = create_staged_volume(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());

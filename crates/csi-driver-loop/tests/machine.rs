@@ -43,7 +43,7 @@ fn assert_size_and_data(node: &TestNode, volume: &Volume, size: i64) {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_mounted_ext4_grows_to_many_times_its_size() {
+async fn node_expand_grows_a_mounted_ext4_volume_to_many_times_its_original_size() {
     let (mut node, volume) = start_with_volume(true).await;
     for size in [200 * MIB, 8 * GIB] {
         expand_and_check(&mut node, &volume, size).await;
@@ -54,7 +54,7 @@ async fn a_mounted_ext4_grows_to_many_times_its_size() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn a_thick_volume_has_no_holes_after_an_online_expansion() {
+async fn the_image_file_of_a_preallocated_volume_has_no_holes_after_an_online_expansion() {
     let (mut node, volume) = start_with_volume(false).await;
     expand_and_check(&mut node, &volume, GIB).await;
     // This kernel thread zeroes the new inode tables. A loop device can punch holes to do that.
@@ -74,7 +74,7 @@ async fn a_thick_volume_has_no_holes_after_an_online_expansion() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn restoring_an_ext4_into_a_larger_volume_grows_the_filesystem() {
+async fn restoring_an_ext4_snapshot_into_a_larger_volume_grows_the_filesystem() {
     let (mut node, volume) = start_with_volume(false).await;
     let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
     let request = CreateVolumeRequest {
@@ -90,7 +90,7 @@ async fn restoring_an_ext4_into_a_larger_volume_grows_the_filesystem() {
 /// filesystem.
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn an_ext4_with_an_error_is_repaired_and_can_then_grow() {
+async fn node_stage_repairs_an_ext4_that_has_errors_so_that_a_later_expansion_succeeds() {
     let (mut node, volume) = start_with_volume(false).await;
     run("sync", &["--file-system", &node.staging_path(&volume)]);
     let sysfs = node.devices()[0].replace("/dev", "/sys/fs/ext4");

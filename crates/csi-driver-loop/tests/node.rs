@@ -27,7 +27,8 @@ async fn expand(node: &mut TestNode, volume: &Volume, path: &str, size: i64) -> 
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_published_volume_has_the_requested_size_and_read_only_setting() {
+async fn node_publish_mounts_a_volume_of_the_requested_size_as_writable_or_read_only_as_requested()
+{
     let mut node = TestNode::start().await;
     let volume = node.create(create_request("pvc-1", GIB, mount_capability(""))).await.unwrap();
     let target = node.path("pods/1/mount");
@@ -64,7 +65,7 @@ async fn a_published_volume_has_the_requested_size_and_read_only_setting() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publishing_a_single_pod_volume_for_a_second_pod_fails() {
+async fn node_publish_of_a_read_write_once_pod_volume_fails_for_a_second_pod() {
     let mut node = TestNode::start().await;
     for capability in [mount_capability(""), block_capability()] {
         let capability = || VolumeCapability {
@@ -152,7 +153,7 @@ async fn a_mounted_volume_can_be_expanded_and_snapshotted() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn creating_a_volume_that_does_not_fit_fails_and_leaves_no_files() {
+async fn creating_a_volume_larger_than_the_free_disk_space_fails_and_leaves_no_files() {
     let mut node = TestNode::with_disk("ext4", "64M").await;
     node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
     assert_eq!(
@@ -165,7 +166,7 @@ async fn creating_a_volume_that_does_not_fit_fails_and_leaves_no_files() {
 /// Clones a mounted volume eight times at once. Each clone freezes the filesystem for a moment.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn concurrent_clones_of_a_mounted_volume_succeed_and_leave_it_thawed() {
+async fn concurrent_clones_of_a_mounted_volume_succeed_and_do_not_leave_its_filesystem_frozen() {
     let mut node = TestNode::start().await;
     let volume =
         node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();
@@ -244,7 +245,8 @@ async fn concurrent_unpublish_calls_for_one_volume_all_succeed() {
 /// the node. The mount table and the list of loop devices grow with each volume.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn publish_stats_and_unpublish_read_neither_the_mount_table_nor_the_device_list() {
+async fn node_publish_node_unpublish_and_volume_stats_do_not_scan_the_mount_table_or_all_loop_devices()
+ {
     let mut node = TestNode::start().await;
     let volume =
         node.create(create_request("pvc-1", 32 * MIB, mount_capability(""))).await.unwrap();

@@ -179,7 +179,8 @@ async fn volumes_clones_and_restores_are_created_in_the_pool_of_their_storage_cl
 }
 
 #[tokio::test]
-async fn volumes_do_not_count_as_deleted_after_their_pool_is_removed_or_renamed() {
+async fn delete_volume_fails_while_the_pool_is_not_configured_and_succeeds_once_it_is_added_under_a_new_name()
+ {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let named = pools.create("named", "fast").await.unwrap();
     let plain = pools.create("plain", "").await.unwrap();
@@ -205,7 +206,8 @@ async fn volumes_do_not_count_as_deleted_after_their_pool_is_removed_or_renamed(
 }
 
 #[tokio::test]
-async fn a_repeated_deletion_keeps_an_image_with_the_same_name_in_another_pool() {
+async fn repeating_delete_volume_does_not_delete_a_newer_volume_with_the_same_name_in_another_pool()
+{
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let old = pools.create("one", "fast").await.unwrap();
     pools.node.delete(&old).await.unwrap();
@@ -216,7 +218,7 @@ async fn a_repeated_deletion_keeps_an_image_with_the_same_name_in_another_pool()
 }
 
 #[tokio::test]
-async fn deleting_a_volume_finds_its_files_after_they_were_moved_to_another_pool() {
+async fn delete_volume_removes_the_files_of_a_volume_even_if_they_were_moved_to_another_pool() {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "fast").await.unwrap();
     pools.sh("mv a/volumes/* b/volumes");
@@ -225,7 +227,8 @@ async fn deleting_a_volume_finds_its_files_after_they_were_moved_to_another_pool
 }
 
 #[tokio::test]
-async fn after_the_pool_directory_is_removed_deleting_a_volume_fails_until_forget_disk_runs() {
+async fn after_the_pool_directory_is_removed_delete_volume_fails_until_the_forget_disk_command_is_run()
+ {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "").await.unwrap();
     pools.node.kill();
@@ -237,7 +240,8 @@ async fn after_the_pool_directory_is_removed_deleting_a_volume_fails_until_forge
 }
 
 #[tokio::test]
-async fn a_manually_removed_image_is_reported_as_missing_until_delete_volume_or_confirm_disk() {
+async fn calls_for_a_manually_removed_image_fail_until_delete_volume_or_the_confirm_disk_command_is_run()
+ {
     let mut pools = MultiPoolNode::start("true", &[]).await;
     let volumes = [pools.create("one", "").await.unwrap(), pools.create("two", "").await.unwrap()];
     pools.sh("rm data/volumes/*");
@@ -258,7 +262,8 @@ async fn a_manually_removed_image_is_reported_as_missing_until_delete_volume_or_
 }
 
 #[tokio::test]
-async fn a_snapshot_fails_while_another_process_writes_the_image_or_the_image_is_too_short() {
+async fn create_snapshot_fails_if_the_source_image_file_is_truncated_or_another_process_is_writing_it()
+ {
     // Earlier versions did not store the size in the metadata file.
     for change in ["true", r#"echo '{"fs": null}' >data/volumes/one.json"#] {
         let mut pools = MultiPoolNode::start("true", &[]).await;
@@ -280,7 +285,7 @@ async fn a_snapshot_fails_while_another_process_writes_the_image_or_the_image_is
 }
 
 #[tokio::test]
-async fn a_new_driver_creates_no_files_next_to_its_socket() {
+async fn a_driver_without_volumes_creates_no_files_in_the_directory_of_its_csi_socket() {
     let temp_dir = tempfile::tempdir().unwrap();
     let empty = tempfile::tempdir().unwrap();
     let node = TestNode::start_in(temp_dir, empty.path().to_owned()).await;
@@ -289,7 +294,8 @@ async fn a_new_driver_creates_no_files_next_to_its_socket() {
 }
 
 #[tokio::test]
-async fn volumes_do_not_count_as_deleted_after_their_pool_directory_is_renamed() {
+async fn delete_volume_returns_unavailable_instead_of_success_after_the_pool_directory_is_renamed()
+{
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "").await.unwrap();
     pools.sh("mv data moved");
@@ -302,7 +308,7 @@ async fn volumes_do_not_count_as_deleted_after_their_pool_directory_is_renamed()
 }
 
 #[tokio::test]
-async fn an_unreadable_image_does_not_affect_other_volumes_in_its_pool() {
+async fn volumes_can_be_created_and_deleted_in_a_pool_that_contains_an_unreadable_image_file() {
     let mut pools =
         MultiPoolNode::start("mkdir -p a/volumes; ln -s bad.img a/volumes/bad.img", &["fast=a"])
             .await;
@@ -312,7 +318,8 @@ async fn an_unreadable_image_does_not_affect_other_volumes_in_its_pool() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn space_reserved_by_a_pool_stays_reserved_while_the_pool_is_down() {
+async fn disk_space_reserved_for_an_unusable_pool_is_not_offered_to_another_pool_on_the_same_disk()
+{
     let script = format!("{MOUNT_XFS_AT_A}; mkdir -p a/x/volumes a/y/volumes");
     let mut pools = MultiPoolNode::start(&script, &["fast=a/x", "slow=a/y"]).await;
     let volume = pools
@@ -330,7 +337,8 @@ async fn space_reserved_by_a_pool_stays_reserved_while_the_pool_is_down() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn unstaging_a_volume_does_not_detach_the_loop_device_of_its_backup_copy() {
+async fn node_unstage_does_not_detach_a_loop_device_that_is_attached_to_a_backup_of_the_image_file()
+{
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let name = format!("pvc-{:036}", fastrand::u64(..));
     let volume = pools.create(&name, "fast").await.unwrap();
@@ -347,7 +355,8 @@ async fn unstaging_a_volume_does_not_detach_the_loop_device_of_its_backup_copy()
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_old_copy_in_the_mount_point_of_an_unmounted_disk_is_not_accepted() {
+async fn a_disk_is_reported_as_unmounted_even_if_its_mount_point_contains_an_old_copy_of_its_files()
+{
     let mut pools = MultiPoolNode::start("mkdir a; mount -t tmpfs tmpfs a", &["fast=a"]).await;
     pools.create("old", "fast").await.unwrap();
     pools.sh("cp -a a copy");
@@ -372,7 +381,8 @@ async fn the_promised_bytes_metric_includes_blocks_that_a_volume_shares_with_a_s
 }
 
 #[tokio::test]
-async fn a_second_disk_with_the_same_id_is_refused_until_confirmed_and_the_first_keeps_working() {
+async fn a_second_disk_with_a_duplicate_disk_id_is_not_used_until_the_confirm_disk_command_is_run()
+{
     let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &TWO_POOLS).await;
     pools.sh("cp -a a copy; mv copy b");
     for _ in 0..2 {
@@ -388,7 +398,8 @@ async fn a_second_disk_with_the_same_id_is_refused_until_confirmed_and_the_first
 }
 
 #[tokio::test]
-async fn deleting_a_volume_fails_if_only_a_refused_copy_of_the_disk_has_its_image() {
+async fn delete_volume_fails_when_the_image_is_on_a_disk_that_the_driver_rejects_for_a_duplicate_disk_id()
+ {
     let mut pools = MultiPoolNode::start("mkdir -p a/volumes b", &["fast=a"]).await;
     let volume = pools.create("one", "fast").await.unwrap();
     pools.sh("cp -a a/. b; rm a/volumes/*");
@@ -413,7 +424,8 @@ async fn no_volume_is_created_in_the_mount_point_of_an_unmounted_disk() {
 }
 
 #[tokio::test]
-async fn a_crash_after_writing_only_the_legacy_record_leaves_the_pool_usable() {
+async fn create_volume_works_after_a_crash_leaves_an_outdated_state_file_meant_for_older_driver_versions()
+ {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "").await.unwrap();
     pools.sh("cp place-of-volumes saved");
@@ -425,7 +437,8 @@ async fn a_crash_after_writing_only_the_legacy_record_leaves_the_pool_usable() {
 }
 
 #[tokio::test]
-async fn a_missing_disk_that_an_earlier_version_recorded_is_reported() {
+async fn delete_volume_returns_unavailable_if_the_disk_that_an_older_driver_version_used_is_missing()
+ {
     let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &["fast=a"]).await;
     pools.node.kill();
     pools.sh(r"rm -r data/*; printf '%s\n/' $PWD/data >place-of-volumes");
@@ -440,7 +453,7 @@ async fn a_missing_disk_that_an_earlier_version_recorded_is_reported() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_full_read_only_or_unmounted_disk_stops_only_its_own_pool() {
+async fn other_pools_keep_working_when_the_disk_of_one_pool_is_full_or_read_only_or_unmounted() {
     // The mount at `disk` keeps the files while the mount at `a` is gone.
     let disk = "mkdir a disk; mount -t tmpfs -o size=64M tmpfs disk; mount --bind disk a";
     let mut pools = MultiPoolNode::start(disk, &["fast=a"]).await;
@@ -495,7 +508,7 @@ async fn volumes_can_be_unstaged_after_their_disk_is_unmounted() {
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn a_hanging_disk_stops_only_its_own_pool_and_does_not_delay_metrics() {
+async fn other_pools_and_the_metrics_endpoint_keep_working_when_the_disk_of_one_pool_hangs() {
     let mut pools = MultiPoolNode::start("mkdir a disk", &[]).await;
     let mut bindfs = Command::new("bindfs");
     let mut server =

@@ -63,7 +63,7 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn holes_in_an_attached_raw_block_volume_are_allocated_again() {
+async fn the_driver_reallocates_holes_punched_in_the_image_file_of_a_staged_preallocated_volume() {
     let mut node = TestNode::with_disk("ext4", "256M").await;
     let volume = node.create(create_request("pvc-1", 64 * MIB, block_capability())).await.unwrap();
     node.stage(&volume, block_capability()).await.unwrap();
@@ -85,7 +85,8 @@ async fn holes_in_an_attached_raw_block_volume_are_allocated_again() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn expansion_succeeds_on_an_xfs_disk_with_less_free_space_than_the_volume_size() {
+async fn node_expand_on_an_xfs_disk_needs_free_space_only_for_the_added_bytes_and_not_for_the_whole_volume()
+ {
     let mut node = TestNode::with_disk("xfs", "700M").await;
     let volume = node.create(create_request("pvc-1", 450 * MIB, block_capability())).await.unwrap();
     node.stage(&volume, block_capability()).await.unwrap();

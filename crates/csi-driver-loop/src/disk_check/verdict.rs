@@ -370,7 +370,7 @@ mod tests {
     };
 
     #[test]
-    fn the_recorded_disk_is_accepted_and_missing_stale_or_cloned_disks_are_detected() {
+    fn the_disk_check_accepts_an_up_to_date_disk_and_detects_missing_outdated_or_cloned_disks() {
         let table: &[(&str, &[Change], &str)] = &[
             ("the disk", &[], "accepted"),
             ("after a power cut", &[IMAGE_ATTACHED, NEWER_GENERATION], "accepted"),

@@ -38,7 +38,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn an_fstab_entry_is_found_between_arbitrary_lines(noise in "\\PC{0,40}", point in "/[a-z][a-z ]{0,9}") {
+        fn fstab_parsing_finds_a_valid_entry_between_lines_of_random_text(noise in "\\PC{0,40}", point in "/[a-z][a-z ]{0,9}") {
             let text = format!("{noise}\nUUID=1 {} xfs\n{noise}", point.replace(' ', r"\040"));
             prop_assert!(mount_points(&text).any(|found| found.as_os_str() == &*point));
         }

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_reports_an_image_as_gone_only_if_no_disk_can_have_the_image() {
+    fn a_volume_lookup_reports_the_volume_as_deleted_only_if_no_disk_can_still_have_its_image() {
         let has_image = record_with(Some((KEY, ImageState::Idle(4096, 100))));
         let in_use = record_with(Some((KEY, ImageState::Attached)));
         let creating = record_with(Some((KEY, ImageState::Incomplete)));

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_finds_the_driver_pods_and_reports_nodes_that_lack_a_driver_pod() {
+    fn recovery_commands_find_the_driver_pods_and_report_nodes_that_lack_a_driver_pod() {
         let mut cluster = cluster_with_nodes(&["node-1", "node-2", "node-3", "node-4"]);
         for pod in [
             driver_pod_json("a-evicted", DRIVER, "node-1", "Failed", true),

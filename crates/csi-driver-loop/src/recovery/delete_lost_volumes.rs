@@ -179,7 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn declaring_a_disk_lost_deletes_its_pvcs_and_keeps_pvcs_on_the_replacement_disk() {
+    fn delete_lost_volumes_command_deletes_pvcs_of_a_lost_disk_and_keeps_pvcs_of_the_replacement_disk()
+     {
         for recorded in [Some(&["node-1/pvc-1"][..]), None] {
             let mut cluster = cluster_with_nodes(&["node-1"]);
             cluster.add_bound_pvc("node-1/pvc-1", "lost");
@@ -194,7 +195,8 @@ mod tests {
     }
 
     #[test]
-    fn declaring_a_disk_lost_keeps_pvcs_whose_images_were_copied_to_another_pool() {
+    fn delete_lost_volumes_command_keeps_a_pvc_whose_image_was_copied_from_the_lost_disk_to_another_pool()
+     {
         let mut cluster = cluster_with_nodes(&["node-1"]);
         cluster.add_bound_pvc("node-1/fast-1/pvc-1", "lost");
         cluster.add_bound_pvc("node-1/fast-1/pvc-2", "saved");
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pvc_is_not_deleted_if_its_image_may_still_exist() {
+    fn delete_lost_volumes_command_keeps_a_pvc_whose_image_file_might_still_exist_on_some_disk() {
         let on_other_node = "skip PVC default/lost: its image is in pool default of node-2";
         let on_missing_disk = "skip PVC default/lost: its image may be on the missing disk";
         let cases: [(StateEdit, &str); 9] = [
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn pvcs_on_a_missing_disk_are_kept_unless_the_disk_flag_names_that_disk() {
+    fn delete_lost_volumes_command_keeps_pvcs_of_a_missing_disk_that_the_disk_flag_does_not_name() {
         let lines =
             plan_lines(plan(&cluster_with_missing_disk(), "node-1", &["fast-2".to_owned()]));
         assert_eq!(
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn deleting_lost_volumes_keeps_recreated_pvcs_and_objects_of_other_nodes_and_drivers() {
+    fn delete_lost_volumes_command_keeps_recreated_pvcs_and_pvs_of_other_nodes_and_drivers() {
         let mut cluster = cluster_with_missing_disk();
         cluster.edit(ObjectKind::Pvc, "lost")["metadata"]["uid"] = "newer".into();
         cluster.add_pod("newer", "node-2", "lost");
@@ -279,7 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_snapshot_is_deleted_only_if_its_source_volume_is_lost() {
+    fn delete_lost_volumes_command_deletes_an_unfinished_snapshot_only_if_its_source_volume_is_lost()
+     {
         for (source, expected) in [("node-1/fast-1/pvc-1", true), ("node-1/pvc-2", false)] {
             let mut cluster = cluster_with_missing_disk();
             cluster.add_image("node-1/pvc-2", "");
@@ -295,7 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn rerunning_an_interrupted_deletion_deletes_the_remaining_objects() {
+    fn rerunning_an_interrupted_delete_lost_volumes_command_deletes_the_remaining_kubernetes_objects()
+     {
         let mut cluster = cluster_with_missing_disk();
         cluster.add_snapshot("node-1/fast-1/snapshot-1", "monday");
         cluster.add_pod("stuck", "node-1", "lost");
@@ -310,7 +314,8 @@ mod tests {
     }
 
     #[test]
-    fn deleting_a_lost_pv_keeps_its_former_pvc_that_is_bound_to_another_pv() {
+    fn delete_lost_volumes_command_deletes_a_pv_but_keeps_its_former_pvc_that_is_bound_to_another_pv()
+     {
         let mut cluster = cluster_with_nodes(&["node-1"]);
         cluster.add_bound_pvc("node-2/pvc-2", "data");
         cluster.edit(ObjectKind::Pvc, "data")["spec"]["volumeName"] = "pvc-1".into();

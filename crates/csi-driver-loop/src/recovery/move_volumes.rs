@@ -281,7 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn rerunning_an_interrupted_move_finishes_the_move_and_keeps_the_pv_fields() {
+    fn rerunning_an_interrupted_move_volumes_command_recreates_the_pv_for_the_new_node_with_its_settings()
+     {
         let mut cluster = cluster_with_moved_disk();
         cluster.add_snapshot("node-1/fast-1/snapshot-1", "monday");
         cluster.add_image("node-2/fast-1/snapshot-1", "");
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pv_whose_pvc_is_deleted_during_the_move_gets_the_retain_policy() {
+    fn move_volumes_command_gives_a_pv_the_retain_policy_if_its_pvc_is_deleted_during_the_move() {
         let steps = plan_from_node_1(&cluster_with_moved_disk()).unwrap().changes.remove(0).steps;
         let creation_index =
             steps.iter().rposition(|step| matches!(step, Step::Create(_))).unwrap();
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pv_is_moved_only_if_its_image_is_unique_undamaged_and_unused() {
+    fn move_volumes_command_skips_a_pv_whose_image_file_is_duplicated_damaged_or_used_by_a_pod() {
         let skip = |reason: &str| {
             vec!["nothing to change".into(), format!("skip PVC default/data: {reason}")]
         };

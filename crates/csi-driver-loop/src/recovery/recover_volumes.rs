@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_recovered_for_its_recorded_pvc_or_skipped_with_a_reason() {
+    fn recover_volumes_command_creates_a_pv_for_each_image_file_or_prints_why_it_skips_the_image() {
         let cases: [(StateEdit, &[&str]); 22] = [
             (|_| {}, &[CREATE_LINE]),
             (
@@ -687,7 +687,8 @@ mod tests {
     }
 
     #[test]
-    fn a_recovered_pv_gets_the_best_matching_storage_class_and_the_retain_policy() {
+    fn recover_volumes_command_gives_a_new_pv_the_best_matching_storage_class_and_the_retain_policy()
+     {
         let cases: [(StateEdit, &str); 9] = [
             (|_| {}, r#""loop", reclaim policy Retain"#),
             (
@@ -739,7 +740,8 @@ mod tests {
     }
 
     #[test]
-    fn the_assign_flag_chooses_the_pvc_and_the_except_flag_skips_an_image() {
+    fn recover_volumes_command_uses_the_pvc_in_the_assign_flag_and_skips_images_in_the_except_flag()
+    {
         let mut cluster = rebuilt_cluster();
         cluster.add_image("node-2/pvc-0", "default/data").created = Some(1);
         let plan_with_flags = |assign: &[&str], except: &[&str]| {
@@ -773,7 +775,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_creates_no_pvc_but_reserves_the_pv_for_the_recorded_pvc() {
+    fn recover_volumes_command_creates_no_pvc_but_reserves_the_new_pv_for_the_original_pvc_name() {
         let mut cluster = rebuilt_cluster();
         first_image(&mut cluster).single_pod = true;
         cluster.add_image("node-2/pvc-0", "default/data").created = Some(1);
@@ -797,7 +799,8 @@ mod tests {
     }
 
     #[test]
-    fn a_recovered_pv_gets_the_recorded_mount_options_and_a_storage_class_with_these_options() {
+    fn recover_volumes_command_gives_a_new_pv_its_original_mount_options_and_a_matching_storage_class()
+     {
         for (recorded, class) in
             [(Some(vec![]), "plain"), (Some(vec!["noatime"]), "loop"), (None, "loop")]
         {
@@ -817,7 +820,7 @@ mod tests {
     }
 
     #[test]
-    fn rerunning_an_interrupted_recovery_creates_the_remaining_objects() {
+    fn rerunning_an_interrupted_recover_volumes_command_creates_the_remaining_pvs_and_snapshots() {
         let mut cluster = rebuilt_cluster();
         add_storage_class(&mut cluster, "safe", "Retain", json!({}));
         add_pending_pvc(&mut cluster, "loop");

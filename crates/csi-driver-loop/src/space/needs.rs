@@ -67,7 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thick_volume_needs_space_for_its_holes_plus_its_size_while_it_shares_blocks() {
+    fn a_thick_volume_reserves_free_space_for_its_holes_and_also_for_its_full_size_if_it_has_reflinks()
+     {
         let thick = Footprint { is_thick: true, size: 100, allocated: 100, ..Footprint::default() };
         let snapshot = Footprint { is_thick: false, ..thick };
         let thick_with = |copy_on_write| Footprint { copy_on_write, ..thick };
