@@ -33,7 +33,7 @@ impl Access {
     }
 }
 
-/// The default describes a directory that one node writes to. Use it in a unit test.
+/// Returns the access for a directory volume that one node writes to. Use it in a unit test.
 impl Default for Access {
     fn default() -> Self {
         Self {

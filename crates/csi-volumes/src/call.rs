@@ -1,5 +1,8 @@
 //! Holds the secrets and the deadline of a gRPC call, and limits how long the service waits in the
 //! call.
+//!
+//! A *call* is one gRPC request to the Controller service, and the *caller* is the gRPC client,
+//! usually a sidecar. A *lookup* reads a volume or snapshot from the storage backend.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,54 +15,57 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-/// The longest timeout of a call, and the default if the caller sets none. The plugin keeps no
-/// caller waiting for longer.
+/// The longest timeout of a gRPC call, and the default if the client sets no timeout.
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
-/// The delay before the first repeated lookup. Each further delay is twice as long.
+/// The first delay between two polls of the storage backend. Each further delay is twice as long.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest delay between two lookups while the service waits for the backend.
+/// The longest delay between two polls while the service waits for the storage backend.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The secrets and the deadline of a call. Use `Call::default()` in a unit test.
+/// The secrets and the deadline of one gRPC call. Use `Call::default()` in a unit test.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Call {
-    /// The content of the Secret that the StorageClass or VolumeSnapshotClass references for this
-    /// kind of call. Do not log it.
+    /// The content of the Kubernetes Secret that the StorageClass or VolumeSnapshotClass references
+    /// for this gRPC method. Do not log the values.
     pub secrets: HashMap<String, String>,
-    /// The `volumeAttributes` of the PV during an attach. The map is empty in all other calls.
+    /// The `volumeAttributes` of the PV in a ControllerPublishVolume call. The map is empty in all
+    /// other gRPC calls.
     pub volume_context: HashMap<String, String>,
     start: Instant,
     timeout: Duration,
     uninterrupted: Arc<AssertUnwindSafe<Mutex<UninterruptedWork>>>,
 }
 
-/// The state of the [`Call::uninterrupted`] sections of one call. The clones of the call share it.
+/// Tracks the work that a driver has protected from cancellation with [`Call::uninterrupted`]
+/// during one gRPC call. All clones of the `Call` share this state.
 #[derive(Default)]
 struct UninterruptedWork {
-    /// The number of uninterrupted sections that are running now.
+    /// The number of futures that are running inside [`Call::uninterrupted`] now, and so must not
+    /// be cancelled.
     running: usize,
-    /// The time at which the most recent uninterrupted section ended.
+    /// The time at which the last future inside [`Call::uninterrupted`] ended, or `None` if no such
+    /// future has ended yet.
     last_end: Option<Instant>,
 }
 
 impl Call {
-    /// Returns when the caller gives up: after its `grpc-timeout`, and at the latest after two
-    /// minutes. The caller retries later.
+    /// Returns the time at which the gRPC client stops waiting for the response: after its
+    /// `grpc-timeout`, and at the latest after two minutes. The client retries later.
     pub fn deadline(&self) -> std::time::Instant {
         (self.start + self.timeout).into_std()
     }
 
-    /// Returns the time that remains until the [deadline](Self::deadline).
+    /// Returns the time that remains until the [deadline](Self::deadline) of the gRPC call.
     pub fn time_left(&self) -> Duration {
         self.timeout.saturating_sub(self.start.elapsed())
     }
 
-    /// Runs work that may take long or must not be interrupted, such as copying data. During this
-    /// work, the service does not cancel the method or report it as stuck, and the volume stays
-    /// locked.
+    /// Runs `work`, which may take long or must not be interrupted, such as copying data. During
+    /// `work`, the service neither cancels the driver's method nor reports the method as stuck, and
+    /// the volume stays locked.
     ///
-    /// The driver can still be killed.
+    /// The driver's process can still be killed.
     pub async fn uninterrupted<T>(&self, work: impl Future<Output = T>) -> T {
         struct RunningGuard<'a>(&'a Mutex<UninterruptedWork>);
         impl Drop for RunningGuard<'_> {
@@ -85,8 +91,9 @@ impl Call {
         Self { secrets, timeout, ..Self::default() }
     }
 
-    /// Returns how much longer the service may wait in this call. The last tenth of the timeout is
-    /// kept for sending a response that says what the service was waiting for.
+    /// Returns how much longer the service may wait for a lock or for the backend in this gRPC
+    /// call. The last tenth of the call's timeout is reserved for sending an error response that
+    /// says what the service was waiting for.
     pub(crate) fn max_wait(&self) -> Duration {
         self.time_left().saturating_sub(self.timeout / 10)
     }
@@ -96,8 +103,9 @@ impl Call {
         PollBackoff { call: self, next: FIRST_POLL_INTERVAL }
     }
 
-    /// Sleeps until `timeout` has passed since `start`. Uninterrupted work restarts the timeout, so
-    /// this method never returns while such work is running.
+    /// Sleeps until `timeout` has passed since `start`. The timeout starts again whenever the
+    /// driver has run work inside [`Call::uninterrupted`], so this method never returns during that
+    /// work.
     pub(crate) async fn sleep_until_overdue(&self, start: Instant, timeout: Duration) {
         let mut timer_start = start;
         loop {
@@ -134,16 +142,16 @@ impl fmt::Debug for Call {
     }
 }
 
-/// The exponential backoff between the lookups with which a call waits for the backend.
+/// The exponential backoff with which a gRPC call polls the storage backend.
 pub(crate) struct PollBackoff<'a> {
     call: &'a Call,
-    /// The delay before the next lookup.
+    /// The delay before the next poll of the storage backend.
     next: Duration,
 }
 
 impl PollBackoff<'_> {
-    /// Sleeps until the next lookup is due. Returns ABORTED with `reason` instead if the caller is
-    /// about to give up.
+    /// Sleeps until the next poll of the backend is due. If the gRPC call is about to time out,
+    /// returns ABORTED with the message `reason` instead.
     pub(crate) async fn wait(&mut self, reason: impl Into<String>) -> Result<(), Status> {
         let max_wait = self.call.max_wait();
         if max_wait.is_zero() {

@@ -1,5 +1,10 @@
 //! Defines the traits that a driver implements: [`Volumes`], and one trait for each optional
 //! capability.
+//!
+//! *The service* is the [`ControllerService`](crate::ControllerService) that calls these methods,
+//! and *the backend* is the storage system. A *lookup* is a method that only reads. The *creating
+//! method* is `create_volume`, `clone_volume`, `restore_snapshot` or `create_snapshot`. Storage is
+//! *remote* if the driver has declared it as behind an API, with [`Remote`](crate::Remote).
 
 use std::collections::HashMap;
 
@@ -11,11 +16,12 @@ use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 
 /// The methods with which a driver finds, creates and deletes its volumes.
 ///
-/// The methods may block, and only one method at a time changes a volume.
+/// The methods may block their thread. The Controller service never runs two methods that change
+/// the same volume at the same time.
 ///
-/// The service cancels a lookup that is still waiting at the [deadline](Call::deadline) of its
-/// call. It cancels a method that changes something only if the storage is
-/// [`Remote`](crate::Remote).
+/// The service cancels a read-only method (a *lookup*) at the [deadline](Call::deadline) of its
+/// gRPC call. The service cancels a method that changes something only if the driver has declared
+/// its storage as behind an API, with [`Remote`](crate::Remote).
 ///
 /// # Interrupted calls
 ///
@@ -72,7 +78,8 @@ use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 /// codes become UNAVAILABLE.
 #[tonic::async_trait]
 pub trait Volumes: Send + Sync + 'static {
-    /// The parameters of a StorageClass: a struct, or `()` if there are none.
+    /// The type into which the parameters of a StorageClass are parsed: a struct, or `()` if the
+    /// driver has no parameters.
     ///
     /// The service converts strings to the numbers, booleans and enums of the fields. It refuses a
     /// key that is not a field, except `fstype` for disks and keys that begin with
@@ -83,9 +90,9 @@ pub trait Volumes: Send + Sync + 'static {
     /// Returns the volume with this ID, or `None` if it does not exist. Must not change anything.
     ///
     /// Return `None` only if you are sure, because DeleteVolume then succeeds. An ID can be any
-    /// string. Return the same values as `create_volume`, also after a restart. The service needs
-    /// the size and the [origin](Volume::origin) to refuse a conflicting request for an existing
-    /// name.
+    /// string. Return the same values that `create_volume` has returned for the volume, also after
+    /// a restart. The service needs the size and the [origin](Volume::origin) to refuse a
+    /// conflicting request for an existing name.
     ///
     /// # Errors
     ///
@@ -93,7 +100,8 @@ pub trait Volumes: Send + Sync + 'static {
     /// [finished](Volume::finished), so that users can still detach and delete it.
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status>;
 
-    /// Creates an empty volume, or continues with [`NewVolume::unfinished`].
+    /// Creates an empty volume. If an earlier attempt has left a half-created volume, that volume
+    /// is in [`NewVolume::unfinished`], and this method completes it instead.
     ///
     /// If the backend creates volumes in the background, do not wait. Return [`Volume::pending`].
     ///
@@ -111,10 +119,10 @@ pub trait Volumes: Send + Sync + 'static {
         call: &Call,
     ) -> Result<Volume, Status>;
 
-    /// Deletes a volume, whether it is finished or not.
+    /// Deletes a volume, even if its creation has not finished.
     ///
-    /// The service skips this method if [`find_volume`](Self::find_volume) returns `None`. So the
-    /// last step must be the one that hides the volume from `find_volume`.
+    /// The service skips this method if [`find_volume`](Self::find_volume) returns `None`. So
+    /// `find_volume` must keep returning the volume until the last step of the deletion is done.
     ///
     /// # Errors
     ///
@@ -124,7 +132,8 @@ pub trait Volumes: Send + Sync + 'static {
     /// UNAVAILABLE if the outcome is unknown.
     async fn delete_volume(&self, id: &str, call: &Call) -> Result<(), Status>;
 
-    /// Returns the ID that the volume with this name has, or will have. The default is the name.
+    /// Returns the ID that the volume with this name has, or will have after its creation. By
+    /// default, the ID is the name.
     ///
     /// If the backend chooses IDs, store the name with the volume and search for the name here.
     /// Return `None` if the volume does not exist yet.
@@ -138,10 +147,11 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Returns the ID that the requested volume has, or will have. The default calls
     /// [`volume_id`](Self::volume_id). Implement this method instead only if the ID or the search
-    /// depends on the parameters or the topology.
+    /// depends on the StorageClass parameters or on the topology.
     ///
-    /// A retry can have other [`topologies`](NewVolume::topologies), so search all zones if names
-    /// are unique only within a zone. For a clone or restore, `new.size` is not final yet.
+    /// A retried CreateVolume can have other [`topologies`](NewVolume::topologies), so search all
+    /// zones if names are unique only within a zone. For a clone or restore, `new.size` is not
+    /// final yet.
     ///
     /// # Errors
     ///
@@ -154,16 +164,16 @@ pub trait Volumes: Send + Sync + 'static {
         self.volume_id(&new.name, call).await
     }
 
-    /// Returns extra [context](Volume::context) for a new volume. Use it for values that the
-    /// backend does not store, such as a parameter for attaching. Kubernetes keeps the context in
-    /// the PV.
+    /// Returns extra entries for the [volume context](Volume::context) of a new volume, which
+    /// Kubernetes stores in the `volumeAttributes` of the PV. Use it for values that the backend
+    /// does not store, such as a StorageClass parameter that is needed for attaching.
     fn volume_context(&self, _new: &NewVolume<Self::Parameters>) -> HashMap<String, String> {
         HashMap::new()
     }
 
-    /// Checks whether the driver supports a requested use of a volume, for example its mount
-    /// options. The service has already checked the use against the [`Kind`](crate::Kind). `volume`
-    /// is `None` before the volume is created.
+    /// Checks whether the driver supports a requested volume capability, for example its mount
+    /// options. The service has already checked the access mode and the filesystem against the
+    /// driver's [`Kind`](crate::Kind). The volume is `None` if it has not been created yet.
     ///
     /// # Errors
     ///
@@ -183,12 +193,12 @@ pub trait Volumes: Send + Sync + 'static {
 /// The optional capability of a driver to grow volumes.
 #[tonic::async_trait]
 pub trait Expansion: Volumes {
-    /// Grows a volume, even if it is in use, and returns its size in bytes. For a disk, the Node
-    /// service then grows the filesystem.
+    /// Grows a volume to `size` bytes, even if it is in use, and returns its new size in bytes. For
+    /// a disk, the Node service then grows the filesystem.
     ///
-    /// `size` is never less than `volume.size`. In a retry, the two sizes can be equal, so that you
-    /// can finish interrupted work. The service skips such a retry for [`Remote`](crate::Remote)
-    /// storage.
+    /// `size` is never less than `volume.size`. The two sizes can be equal in a retry, so that you
+    /// can finish an interrupted expansion. For storage behind an API ([`Remote`](crate::Remote)),
+    /// the service does not call this method with equal sizes.
     ///
     /// # Errors
     ///
@@ -203,7 +213,8 @@ pub trait Expansion: Volumes {
 /// [errors](Volumes#errors) apply here too.
 #[tonic::async_trait]
 pub trait Snapshots: Volumes {
-    /// The parameters of a VolumeSnapshotClass: a struct, or `()` if there are none.
+    /// The type into which the parameters of a VolumeSnapshotClass are parsed: a struct, or `()` if
+    /// the driver has no parameters.
     type SnapshotParameters: DeserializeOwned + Send + Sync;
 
     /// Returns the snapshot with this ID, or `None` if it does not exist. Must not change anything.
@@ -214,8 +225,8 @@ pub trait Snapshots: Volumes {
     /// because DeleteSnapshot would succeed.
     async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
 
-    /// Takes a snapshot of a volume. Do not wait for the backend. Return [`Snapshot::pending`] or
-    /// [`Snapshot::uploading`].
+    /// Takes a snapshot of the volume `source`. If the backend works in the background, do not
+    /// wait, but return [`Snapshot::pending`] or [`Snapshot::uploading`].
     ///
     /// If a snapshot cannot outlive its volume, let [`Volumes::delete_volume`] return
     /// FAILED_PRECONDITION while the volume has snapshots.
@@ -232,7 +243,7 @@ pub trait Snapshots: Volumes {
         call: &Call,
     ) -> Result<Snapshot, Status>;
 
-    /// Deletes a snapshot, whether it is finished or not.
+    /// Deletes a snapshot, even if its creation has not finished.
     ///
     /// # Errors
     ///
@@ -241,8 +252,8 @@ pub trait Snapshots: Volumes {
 
     /// Creates a volume of `new.size` bytes with the content of a snapshot.
     ///
-    /// Do not report the volume as finished before all data is copied. With [`Expansion`], the
-    /// service grows a volume that the backend has created too small.
+    /// Do not report the volume as finished before all data is copied. If the new volume is smaller
+    /// than requested and the driver supports [`Expansion`], the service grows the volume.
     ///
     /// # Errors
     ///
@@ -255,8 +266,8 @@ pub trait Snapshots: Volumes {
         call: &Call,
     ) -> Result<Volume, Status>;
 
-    /// Returns the ID that the snapshot with this name has, or will have as a snapshot of this
-    /// volume. The default is the name.
+    /// Returns the ID that the snapshot with this name has, or will have after it is taken of the
+    /// given volume. By default, the ID is the name.
     ///
     /// # Errors
     ///
@@ -272,7 +283,7 @@ pub trait Snapshots: Volumes {
 
     /// Returns the ID that the requested snapshot has, or will have. The default calls
     /// [`snapshot_id`](Self::snapshot_id). Implement this method instead only if the ID or the
-    /// search depends on the parameters.
+    /// search depends on the VolumeSnapshotClass parameters.
     ///
     /// # Errors
     ///
@@ -293,7 +304,8 @@ pub trait Clones: Volumes {
     /// Creates a volume of `new.size` bytes with the content of another volume.
     ///
     /// Do not [report the volume as finished](Volumes#interrupted-calls) before all data is copied.
-    /// With [`Expansion`], the service grows a volume that the backend has created too small.
+    /// If the new volume is smaller than requested and the driver supports [`Expansion`], the
+    /// service grows the volume.
     ///
     /// # Errors
     ///
@@ -314,10 +326,12 @@ pub trait Attachment: Volumes {
     /// Attaches a volume to the node with this ID. Returns the publish context, which the Node
     /// service gets.
     ///
-    /// The context of `volume` includes the `volumeAttributes` of the PV. Retries reach this method
-    /// too, unless the storage is [`Remote`](crate::Remote). For remote storage, return an empty
-    /// map here, and implement [`publish_context`](Self::publish_context) if the node needs a
-    /// context.
+    /// `volume.context` includes the `volumeAttributes` of the PV. By default, the service calls
+    /// this method even if the volume is already attached to the node.
+    ///
+    /// If the driver has called [`ControllerService::remote`](crate::ControllerService::remote),
+    /// the service skips this method for an existing attachment. In that case, return an empty map
+    /// here, and return any publish context from [`publish_context`](Self::publish_context).
     ///
     /// # Errors
     ///
@@ -332,12 +346,13 @@ pub trait Attachment: Volumes {
     ) -> Result<HashMap<String, String>, Status>;
 
     /// Detaches a volume from a node. The service skips this method if the volume is attached only
-    /// to other nodes. For [`Remote`](crate::Remote) storage, it also skips the method if the
-    /// volume is not attached at all.
+    /// to other nodes. For storage behind an API ([`Remote`](crate::Remote)), the service also
+    /// skips the method if the volume is not attached at all.
     ///
-    /// The volume is idle, unless it has stayed [busy](Volume::busy) for half of the call and lists
-    /// the node: a detach can end an attach that is stuck. If the backend refuses that, pass on its
-    /// error.
+    /// Normally the service first waits until the backend has stopped changing the volume. But if
+    /// the volume stays [busy](Volume::busy) for half of the gRPC timeout and is reported as
+    /// attached to the node, the service calls this method anyway, because a detach can end a stuck
+    /// attach. If the backend refuses that detach, return the backend's error.
     ///
     /// # Errors
     ///
@@ -350,8 +365,9 @@ pub trait Attachment: Volumes {
 
     /// Returns the IDs of the nodes that a volume is attached to.
     ///
-    /// The service calls this method only for a volume without [`nodes`](Volume::nodes). Prefer to
-    /// set `nodes`, which saves one request for each volume of a list.
+    /// The service calls this method only if the driver has not set [`nodes`](Volume::nodes) on the
+    /// volume. Prefer to set `nodes`, which saves one backend request for each volume in
+    /// ListVolumes.
     ///
     /// # Errors
     ///
@@ -369,9 +385,9 @@ pub trait Attachment: Volumes {
         }
     }
 
-    /// Returns the publish context, such as the device path, of a [`Remote`](crate::Remote) volume
-    /// that is attached to the node. The service calls this method at the end of every attach,
-    /// including retries.
+    /// Returns the publish context, such as the device path, of a volume that is attached to the
+    /// node. The service calls this method only for storage behind an API
+    /// ([`Remote`](crate::Remote)), at the end of every ControllerPublishVolume, including retries.
     ///
     /// # Errors
     ///
@@ -391,17 +407,17 @@ pub trait Attachment: Volumes {
 /// The optional capability of a driver to change the attributes of a volume, such as its speed.
 #[tonic::async_trait]
 pub trait Modification: Volumes {
-    /// The parameters of a VolumeAttributesClass. The service parses them like
-    /// [`Volumes::Parameters`].
+    /// The type into which the parameters of a VolumeAttributesClass are parsed, with the same
+    /// rules as for [`Volumes::Parameters`].
     type Attributes: DeserializeOwned + Send + Sync;
 
     /// Sets the attributes of a volume. The service also calls this method for a new volume whose
-    /// PVC has a VolumeAttributesClass, even if the creating method has used
+    /// PVC has a VolumeAttributesClass, even if `create_volume` has already applied
     /// [`NewVolume::attributes`].
     ///
-    /// The service cannot see attributes, so retries reach this method even with
-    /// [`Remote`](crate::Remote) storage. Wait for the result, and succeed if the volume already
-    /// has these attributes.
+    /// The service cannot read the current attributes of a volume, so it calls this method again in
+    /// every retry. Wait until the backend has applied the attributes, and succeed if the volume
+    /// already has these attributes.
     ///
     /// # Errors
     ///
@@ -419,10 +435,12 @@ pub trait Modification: Volumes {
 /// The optional capability of a driver to report the free space for new volumes.
 #[tonic::async_trait]
 pub trait Capacity: Volumes {
-    /// Returns the free space for new volumes of a StorageClass, in one topology or anywhere.
+    /// Returns the free space for new volumes of a StorageClass in `topology`, or in the whole
+    /// backend if `topology` is `None`.
     ///
-    /// `parameters` is `None` if the parameters are invalid. Report the free space anyway: users
-    /// see the mistake only after the scheduler has chosen a node for their PVC.
+    /// `parameters` is `None` if the parameters are invalid. Report the free space anyway. The
+    /// scheduler then chooses a node for the PVC, and CreateVolume shows the parameter error to the
+    /// user.
     ///
     /// # Errors
     ///
@@ -442,7 +460,7 @@ pub trait Capacity: Volumes {
 /// The optional capability of a driver to list all its volumes.
 #[tonic::async_trait]
 pub trait VolumeList: Volumes {
-    /// Returns all volumes, in any order. CSI passes no secrets to this call.
+    /// Returns all volumes, in any order. CSI passes no secrets to ListVolumes.
     ///
     /// # Errors
     ///

@@ -15,7 +15,8 @@ const DEFAULT_SIZE: u64 = 1 << 30;
 /// The largest size in bytes that CSI can express, because its sizes are signed numbers.
 const MAX_CSI_SIZE: u64 = i64::MAX as u64;
 
-/// The kind of volumes that a driver offers. The service refuses each PVC that does not fit.
+/// Describes the volumes that a driver offers: disks or directories, with their filesystems, access
+/// modes and sizes. The service refuses each PVC that does not fit this description.
 ///
 /// By default, a volume is used on one node at a time, and can have any size.
 #[derive(Clone, Debug)]
@@ -38,7 +39,8 @@ pub struct Kind {
 
 impl Kind {
     /// Describes volumes that are disks with one of these filesystems. The first filesystem is the
-    /// default, also when `csi-node` formats a disk.
+    /// default for a StorageClass without `fsType`, and `csi-node` uses the same default when it
+    /// formats a disk.
     ///
     /// Sizes are multiples of 4 KiB, and at least 16 MiB with ext4 and 300 MiB with XFS.
     pub fn disk(file_systems: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
@@ -49,14 +51,14 @@ impl Kind {
     /// Describes volumes that are directories or network shares. The service ignores the `fsType`
     /// of a StorageClass.
     ///
-    /// A layout that is safe against interruptions puts the pod's files in `ID/data`, and the size
-    /// and origin in a file next to that directory. Write this file last and delete it first, and
-    /// report a volume without the file as [unfinished](crate::Volume::unfinished). The example
-    /// `shared` works like this.
+    /// To survive a crash, put the pod's files in `VOLUME_ID/data`, and the volume's size and
+    /// content source in a metadata file next to `data`. Write the metadata file last and delete it
+    /// first, and report a volume without that file as [unfinished](crate::Volume::unfinished). The
+    /// example `shared` works like this.
     ///
     /// For clones and snapshots, run `cp -aT`, which keeps owners and modes, and then `sync -f`. A
     /// volume is in use on this node if an entry of [`csi_identity::Mounts`] has a `root` that ends
-    /// with `ID/data`.
+    /// with `VOLUME_ID/data`.
     pub fn directory() -> Self {
         Self {
             file_systems: None,
@@ -74,33 +76,34 @@ impl Kind {
         self
     }
 
-    /// Allows ReadOnlyMany and ReadWriteMany. For a disk with a filesystem, the service still
-    /// refuses an access mode with several nodes and a writer.
+    /// Allows ReadOnlyMany and ReadWriteMany. For a disk with a filesystem, the service allows only
+    /// ReadOnlyMany, because a write would corrupt a filesystem that several nodes have mounted.
     pub fn multi_node(mut self) -> Self {
         self.is_multi_node = true;
         self
     }
 
-    /// Sets the minimum size in bytes. A PVC that requests less gets this size.
+    /// Sets the minimum size of a volume in bytes. A PVC that requests less gets this size.
     pub fn min_size(mut self, bytes: u64) -> Self {
         self.min = bytes.max(1);
         self
     }
 
-    /// Sets the maximum size in bytes. The service refuses a PVC that requests more.
+    /// Sets the maximum size of a volume in bytes. The service refuses a PVC that requests more.
     pub fn max_size(mut self, bytes: u64) -> Self {
         self.max = bytes.min(MAX_CSI_SIZE);
         self
     }
 
-    /// Rounds sizes up to a multiple of this number of bytes.
+    /// Makes the service round each volume size up to a multiple of this number of bytes.
     pub fn size_unit(mut self, bytes: u64) -> Self {
         self.unit = bytes.max(1);
         self
     }
 
-    /// Returns the size that a volume grows to, for a driver that expands volumes in its Node
-    /// service. A volume that is large enough keeps its size.
+    /// Returns the size in bytes to which a volume of `size` bytes must grow to satisfy `range`, or
+    /// `size` if the volume is large enough. Use it in a driver that expands volumes in its Node
+    /// service.
     ///
     /// # Errors
     ///
@@ -110,8 +113,9 @@ impl Kind {
         if size >= range.required { Ok(size) } else { self.choose_size(range, size) }
     }
 
-    /// Chooses the size of a volume that fits `range` and the limits of this kind, and that holds
-    /// at least `content_size` bytes. Fails with OUT_OF_RANGE if no size fits.
+    /// Chooses the size in bytes for a volume. The size is within the requested `range` and the
+    /// driver's size limits, and is at least `content_size`. Fails with OUT_OF_RANGE if no size
+    /// fits.
     pub(crate) fn choose_size(&self, range: SizeRange, content_size: u64) -> Result<u64, Status> {
         let limit = range.limit.min(self.max);
         let wanted = if range.required == 0 {
@@ -141,8 +145,8 @@ impl Kind {
         self.file_systems.is_some()
     }
 
-    /// Converts a CSI volume capability to an [`Access`]. Fails with INVALID_ARGUMENT if this kind
-    /// of volume does not support the capability.
+    /// Converts a CSI volume capability to an [`Access`]. Fails with INVALID_ARGUMENT if the
+    /// driver's volumes do not support the capability.
     ///
     /// `class_fs_type` is the filesystem type of the StorageClass. It applies if the capability
     /// names no type.
@@ -205,7 +209,8 @@ impl Kind {
     }
 }
 
-/// Returns the size in bytes of the smallest volume that can hold a filesystem, if it is known.
+/// Returns the size in bytes of the smallest volume that can hold a filesystem of this type, or
+/// `None` if that size is unknown.
 #[doc(hidden)]
 pub fn smallest_size(fs_type: &str) -> Option<u64> {
     match fs_type {
@@ -245,14 +250,14 @@ impl SizeRange {
         Ok(Self { required: required_bytes.cast_unsigned(), limit })
     }
 
-    /// Returns whether a volume of `size` bytes is smaller than required. Returns false for 0,
-    /// which means that the size is unknown.
+    /// Returns whether a volume of `size` bytes is smaller than the request requires. A `size` of 0
+    /// means that the size is unknown, and gives false.
     pub(crate) fn needs_more_than(self, size: u64) -> bool {
         size != 0 && size < self.required
     }
 
-    /// Returns whether a volume of `size` bytes is within the range. Returns true for 0, which
-    /// means that the size is unknown.
+    /// Returns whether a volume of `size` bytes is within the requested size range. A `size` of 0
+    /// means that the size is unknown, and gives true.
     pub(crate) fn allows(self, size: u64) -> bool {
         size == 0 || (self.required..=self.limit).contains(&size)
     }

@@ -12,7 +12,8 @@ pub(crate) struct Page<T> {
 /// Sorts `entries` by ID, and returns the page that `starting_token` selects. A `max_entries` of 0
 /// means no limit.
 ///
-/// A token holds the last ID of the previous page, so the list may change between two pages.
+/// A token holds the last ID of the previous page instead of an index. So the token stays valid if
+/// entries are added or deleted between two requests.
 pub(crate) fn select_page<T>(
     mut entries: Vec<T>,
     id_of: impl Fn(&T) -> &str,

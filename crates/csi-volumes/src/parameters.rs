@@ -11,14 +11,14 @@ use serde::de::{self, DeserializeOwned, Deserializer, IntoDeserializer, Visitor}
 use serde::forward_to_deserialize_any;
 use tonic::Status;
 
-/// The prefix of the parameter keys that belong to Kubernetes, such as the key for the name of the
-/// PVC.
+/// The prefix of the StorageClass parameter keys that Kubernetes reserves, such as the key for the
+/// name of the PVC.
 const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
 /// The StorageClass parameter that names the filesystem type.
 pub(crate) const FS_TYPE_KEY: &str = "csi.storage.k8s.io/fstype";
 
-/// Parses the parameters of a class into the driver's type `T`. Fails with INVALID_ARGUMENT and the
-/// name of the wrong key.
+/// Parses the parameters of a StorageClass, VolumeSnapshotClass or VolumeAttributesClass into the
+/// driver's type `T`. Fails with an INVALID_ARGUMENT error that names the wrong key.
 ///
 /// `extra_keys` are keys that the service handles itself. The error for an unknown key lists them
 /// as valid too.
@@ -36,8 +36,8 @@ pub(crate) fn parse<T: DeserializeOwned>(
 
 /// Returns the filesystem type in the parameters of a StorageClass, or an empty string.
 ///
-/// Both spellings of the key count. The provisioner passes only the old key `fstype` to
-/// CreateVolume, but GetCapacity gets the new key with the prefix.
+/// The key can be `fstype` or `csi.storage.k8s.io/fstype`. external-provisioner passes only the
+/// first key to CreateVolume, but passes the second key to GetCapacity.
 pub(crate) fn fs_type(parameters: &HashMap<String, String>) -> &str {
     parameters.iter().find(|(key, _)| is_fs_type_key(key)).map_or("", |(_, name)| name)
 }
@@ -56,7 +56,8 @@ fn is_fs_type_key(key: &str) -> bool {
     key.strip_prefix(RESERVED_PREFIX).unwrap_or(key).eq_ignore_ascii_case("fstype")
 }
 
-/// The message of an error in the parameters of a class.
+/// The message of an error in the parameters of a StorageClass, VolumeSnapshotClass or
+/// VolumeAttributesClass.
 #[derive(Debug)]
 struct ParameterError(String);
 
@@ -82,16 +83,18 @@ impl Display for ParameterError {
     }
 }
 
-/// A serde deserializer for the whole parameter map of a class.
+/// A serde deserializer for the whole parameter map of a StorageClass, VolumeSnapshotClass or
+/// VolumeAttributesClass.
 struct ParametersDeserializer<'a> {
     entries: Vec<Parameter<'a>>,
-    /// The keys that the service handles itself. An error lists them among the expected keys.
+    /// The parameter keys that the Controller service handles instead of the driver. The error for
+    /// an unknown key lists them among the valid keys.
     extra_keys: &'a [&'a str],
 }
 
 impl ParametersDeserializer<'_> {
-    /// Keeps only the parameters that match one of the struct's `fields`. Fails for an unknown key,
-    /// which would otherwise be ignored. Keys of Kubernetes and `fstype` are never unknown.
+    /// Keeps only the parameters whose key is in `fields`, the field names of the driver's struct.
+    /// Fails for any other key, except `fstype` and the keys that Kubernetes reserves.
     fn retain_fields(&mut self, fields: &[&str]) -> Result<(), ParameterError> {
         let is_known = |key: &str| {
             fields.contains(&key) || key.starts_with(RESERVED_PREFIX) || is_fs_type_key(key)
@@ -182,7 +185,8 @@ impl<'de> de::MapAccess<'de> for ParameterMapAccess<'_> {
     }
 }
 
-/// One key and its text. As a serde deserializer, it converts the text to the type of the field.
+/// The key and the string value of one StorageClass parameter. As a serde deserializer, it converts
+/// the string to the type of the driver's field.
 #[derive(Clone, Copy)]
 struct Parameter<'a> {
     key: &'a str,
@@ -286,8 +290,8 @@ mod tests {
         Slow,
     }
 
-    /// Parses parameters that are written as `key=value` pairs between spaces. The error is the
-    /// message of the status.
+    /// Parses `key=value` pairs that are separated by spaces as StorageClass parameters. On
+    /// failure, returns the message of the gRPC error.
     fn read<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         let entries = text.split_whitespace().filter_map(|entry| entry.split_once('='));
         let parameters = entries.map(|(key, value)| (key.into(), value.into())).collect();

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use tonic::Status;
 
-/// Returns the path in `dir` for the name or ID of a volume.
+/// Returns the path `dir/id` for the name or ID of a volume, after checking that `id` is a safe
+/// file name.
 ///
 /// # Errors
 ///

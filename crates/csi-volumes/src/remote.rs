@@ -1,4 +1,6 @@
 //! Defines the settings for storage behind an API, and converts HTTP errors to gRPC errors.
+//!
+//! Such storage is called *remote*. Its *lag* is the longest delay until the API shows a change.
 
 use std::time::Duration;
 
@@ -7,16 +9,16 @@ use tonic::{Code, Status};
 /// The maximum number of bytes of an HTTP response body that are copied into an error message.
 const MAX_BODY_BYTES: usize = 512;
 
-/// The settings for storage behind an API. Pass them to
+/// The settings for *remote* storage, which is storage behind an API, such as a cloud. Pass them to
 /// [`ControllerService::remote`](crate::ControllerService::remote).
 ///
-/// Each method of the driver then only sends its request. The service does the rest:
+/// Each method of the driver then only sends its API request. The Controller service does the rest:
 ///
-/// - It skips an attach, detach, expansion or deletion that a lookup shows as done.
-/// - After a change, it polls until a lookup shows the result. If the caller's deadline comes
-///   first, it returns ABORTED, and Kubernetes retries.
-/// - It cancels a change that hangs, unless the change is
-///   [uninterrupted](crate::Call::uninterrupted).
+/// - It skips an attach, detach, expansion or deletion that the API already shows as done.
+/// - After a change, it polls until the API shows the result. If the gRPC deadline comes first, it
+///   returns ABORTED, and Kubernetes retries.
+/// - It cancels a change that hangs, unless it runs in
+///   [`Call::uninterrupted`](crate::Call::uninterrupted).
 /// - It attaches a multi-node volume to all its nodes in parallel.
 ///
 /// # One volume for each name
@@ -64,32 +66,37 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Sets the longest time until lists and lookups show a change. The default is 10 s.
+    /// Sets the *lag*: the longest delay until all reads from the storage API show a change. The
+    /// default is 10 s.
     ///
-    /// If the outcome of a change is unknown, the next call for that volume first waits this long.
-    /// The first calls of a process also wait, because another process may have made changes.
+    /// If the outcome of a change is unknown, the next gRPC call for that volume first waits this
+    /// long. The first calls of a process also wait, because another process may have made changes.
     ///
-    /// Within the lag, lookups may go back in time. The service repeats a lookup that contradicts
-    /// one of its changes. So a change that undoes another, such as an attach right after a detach
-    /// from the same node, ends only after the lag.
+    /// During this delay, a read may return an older state than the previous read. The service
+    /// repeats a read that contradicts one of its own changes. So a change that undoes another
+    /// change, such as an attach right after a detach from the same node, ends only after the
+    /// delay.
     pub fn lag(mut self, lag: Duration) -> Self {
         self.lag = lag;
         self
     }
 
-    /// Sets the time after which the service cancels a method that changes something. The default
-    /// is 60 s, and the minimum is 1 s.
+    /// Sets the time after which the Controller service cancels a driver method that changes
+    /// something, such as `attach_volume`. The default is 60 s, and the minimum is 1 s.
     ///
-    /// These methods therefore need no timeout. Requests from the Node service still need one.
+    /// The API requests in those methods therefore need no timeout of their own. API requests from
+    /// the Node service still need a timeout.
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit.max(Duration::from_secs(1));
         self
     }
 
-    /// Attaches and detaches only one volume at a time on each node. Use it if the backend locks a
-    /// server during a change, or if the driver chooses a free slot.
+    /// Makes the service attach or detach only one volume at a time on each node. Use it if the
+    /// backend locks a server during an attach or detach, or if the driver itself chooses a free
+    /// device slot on the server.
     ///
-    /// If a change outlasts its call, other changes on that node wait for it for up to 5 minutes.
+    /// If an attach or detach is still running in the backend after its gRPC call has ended, other
+    /// attaches and detaches on that node wait for up to 5 minutes.
     pub fn one_call_per_node(mut self) -> Self {
         self.has_one_call_per_node = true;
         self

@@ -13,10 +13,11 @@ use crate::{Access, Origin, Snapshot, Volume};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NewVolume<P = ()> {
-    /// The name, which is unique among the volumes of the driver and the same in a retry.
-    /// Kubernetes sends `pvc-` and a UID, but CSI allows any string.
+    /// The name of the volume, which is unique among the volumes of the driver and stays the same
+    /// when CreateVolume is retried. Kubernetes sends `pvc-` and a UID, but CSI allows any string.
     pub name: String,
-    /// The size in bytes, within the requested range and the limits of the [`Kind`](crate::Kind).
+    /// The size of the new volume in bytes. It is within the requested range, and within the size
+    /// limits that the driver has set in its [`Kind`](crate::Kind).
     pub size: u64,
     /// The parameters of the StorageClass.
     pub parameters: P,
@@ -25,19 +26,21 @@ pub struct NewVolume<P = ()> {
     pub mutable_parameters: HashMap<String, String>,
     /// The filesystem of a disk, in lower case. `None` for a raw block volume or a directory.
     pub fs_type: Option<String>,
-    /// The requested uses of the volume, one for each volume capability of the request.
+    /// The access mode, filesystem and mount options for each volume capability of the request.
     pub access: Vec<Access>,
-    /// The source of the volume's content.
+    /// The source of the new volume's content: nothing, another volume, or a snapshot.
     pub origin: Origin,
     /// The topologies in which the volume may be created, with the preferred topology first. An
     /// empty list allows any topology.
     pub topologies: Vec<Topology>,
-    /// The [unfinished](Volume::unfinished) volume that an earlier attempt has left. Continue with
-    /// this volume instead of creating another.
+    /// The [half-created](Volume::unfinished) volume that an earlier CreateVolume has left, if any.
+    /// The driver should complete this volume instead of creating another.
     pub unfinished: Option<Volume>,
-    /// A UUID for a backend that recognizes a retried request by a token. The first token of a name
-    /// is the same in every process. After the backend has refused a token, or after its volume is
-    /// deleted, the next token is random and does not survive a restart.
+    /// A UUID to send to a backend that recognizes a retried create request by a token.
+    ///
+    /// The token is derived from the volume name, so it stays the same after a restart. If the
+    /// backend refuses the token, or if the volume is deleted, the service changes to a random
+    /// token, which is lost in a restart.
     pub idempotency_token: String,
 }
 
@@ -59,11 +62,11 @@ impl<P> NewVolume<P> {
         }
     }
 
-    /// Returns the attributes of the PVC's VolumeAttributesClass, or `None` if it has no
-    /// attributes.
+    /// Parses the parameters of the PVC's VolumeAttributesClass into `A`. Returns `None` if the PVC
+    /// has no such parameters.
     ///
-    /// Pass the attributes to a backend that takes them at creation, so that refused attributes
-    /// leave no volume. The service still calls
+    /// If the backend accepts attributes in its create request, pass them there. Invalid attributes
+    /// then fail before a volume exists. The service still calls
     /// [`modify_volume`](crate::Modification::modify_volume) afterwards.
     ///
     /// # Errors
@@ -82,11 +85,13 @@ impl<P> NewVolume<P> {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NewSnapshot<P = ()> {
-    /// The name, which is unique among the snapshots of the driver and the same in a retry.
+    /// The name of the snapshot, which is unique among the snapshots of the driver and stays the
+    /// same when CreateSnapshot is retried.
     pub name: String,
     /// The parameters of the VolumeSnapshotClass.
     pub parameters: P,
-    /// The [unfinished](Snapshot::unfinished) snapshot that an earlier attempt has left.
+    /// The [half-created](Snapshot::unfinished) snapshot that an earlier CreateSnapshot has left,
+    /// if any.
     pub unfinished: Option<Snapshot>,
     /// A UUID for a backend that recognizes a retried request by a token. It works like
     /// [`NewVolume::idempotency_token`].

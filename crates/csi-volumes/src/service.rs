@@ -1,7 +1,11 @@
 //! Defines [`ControllerService`] with its capabilities, and handles DeleteVolume,
 //! ValidateVolumeCapabilities and GetCapacity.
 //!
-//! `grpc` lists the handlers of all calls. The handlers share the lookups and changes in `objects`.
+//! The module `grpc` lists the handlers of all gRPC calls, and `objects` has the code that they
+//! share. In all modules of the service, a *lookup* reads from the storage backend through the
+//! driver, and a *change* writes to the backend. Storage is *remote* if the driver has declared it
+//! as behind an API, and its *lag* is the longest delay until lookups show a change. A volume is
+//! *busy* while the backend is changing it, and *idle* otherwise.
 
 mod attachment;
 mod attempt;
@@ -48,10 +52,11 @@ use crate::{
     SnapshotList, Snapshots, Space, Volume, VolumeList, Volumes,
 };
 
-/// Serves the Controller service for a driver's [`Volumes`].
+/// The CSI Controller service, which handles each gRPC call by calling the methods of a driver's
+/// [`Volumes`] implementation.
 ///
-/// Pass the service to [`Plugin::with`], which declares its capabilities and runs each call on a
-/// separate thread.
+/// Pass the service to [`Plugin::with`], which advertises the service's capabilities and runs each
+/// gRPC call on a separate thread.
 ///
 /// # Sizes and existing volumes
 ///
@@ -123,7 +128,7 @@ pub struct ControllerService<V: Volumes> {
     /// The settings that the plugin shares with its services, such as the volume locks and the
     /// local topology.
     declared: Declared,
-    /// The settings for storage behind an API, or `None` if the storage is not remote.
+    /// The settings for storage behind an API, or `None` if the driver has not called `remote`.
     remote: Option<Remote>,
     supervisor: MethodSupervisor,
     unconfirmed: UnconfirmedChanges,
@@ -144,7 +149,8 @@ pub struct ControllerService<V: Volumes> {
 }
 
 impl<V: Volumes> ControllerService<V> {
-    /// Creates a service that creates and deletes volumes of this kind.
+    /// Creates a Controller service that creates and deletes volumes with `driver`. `kind`
+    /// describes the supported filesystems, access modes and sizes.
     pub fn new(driver: V, kind: Kind) -> Self {
         Self {
             driver: Arc::new(driver),
@@ -168,7 +174,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Declares that the storage is behind an API that can be slow, lag and hang; see [`Remote`].
+    /// Declares that the storage is behind an API that can be slow, show changes late, and hang.
+    /// The service then waits for each change and cancels requests that hang; see [`Remote`].
     pub fn remote(mut self, remote: Remote) -> Self {
         self.supervisor.time_limit = Some(remote.time_limit);
         self.unconfirmed = UnconfirmedChanges::new(remote.lag);
@@ -176,8 +183,8 @@ impl<V: Volumes> ControllerService<V> {
         Self { remote: Some(remote), ..self }
     }
 
-    /// Enables the expansion of volumes. Volumes in use are expanded too, unless
-    /// [`Plugin::volume_expansion`] says otherwise.
+    /// Enables the expansion of volumes. Volumes in use are expanded too, unless the driver selects
+    /// offline expansion with [`Plugin::volume_expansion`].
     pub fn expansion(self) -> Self
     where
         V: Expansion,
@@ -232,8 +239,8 @@ impl<V: Volumes> ControllerService<V> {
         Self { capacity: Some(self.driver.clone()), ..self }
     }
 
-    /// Enables ListVolumes. With [`attachment`](Self::attachment), the list includes the nodes of
-    /// each volume.
+    /// Enables ListVolumes. If [`attachment`](Self::attachment) is enabled too, the response
+    /// includes the nodes that each volume is attached to.
     pub fn volume_list(self) -> Self
     where
         V: VolumeList,
@@ -276,8 +283,8 @@ impl<V: Volumes> ControllerService<V> {
             .collect()
     }
 
-    /// Returns whether the plugin's Node service has a capability. Returns true if its capabilities
-    /// are unknown, which is the case unless the driver has written its own Node service.
+    /// Returns whether the plugin's Node service has `capability`. Only a Node service that the
+    /// driver has written itself declares its capabilities. In all other cases, the result is true.
     fn node_service_supports(&self, capability: NodeCapability) -> bool {
         self.declared
             .node_capabilities
@@ -363,8 +370,8 @@ impl<V: Volumes> ControllerService<V> {
         Ok(Response::from_parts(metadata, response, Default::default()))
     }
 
-    /// Waits until the volume with this ID is idle, and returns it. Fails if the volume is missing,
-    /// unfinished or failed.
+    /// Waits until the backend is no longer changing the volume with this ID, and returns the
+    /// volume. Fails if the volume is missing, half-created or in an error state.
     async fn find_usable_volume(&self, id: &str, call: &Call) -> Result<Volume, Status> {
         require_usable(id, self.find_idle(id, call).await?)
     }
@@ -393,8 +400,8 @@ impl<V: Volumes> ControllerService<V> {
             .collect()
     }
 
-    /// Lets the driver check each requested use of a volume. `volume` is `None` before the volume
-    /// is created.
+    /// Calls the driver's `check_access` for each requested volume capability. `volume` is `None`
+    /// before the volume is created.
     async fn check_access(
         &self,
         accesses: &[Access],

@@ -14,21 +14,23 @@ use csi_identity::proto::csi::v1::{self as csi, Topology, VolumeContentSource};
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Volume {
-    /// The ID that all later calls use. CSI allows 128 bytes.
+    /// The volume ID, which all later gRPC calls use. CSI allows up to 128 bytes.
     pub id: String,
     /// The size in bytes, or 0 if it is unknown.
     pub size: u64,
     /// Whether the content is complete, so that a pod may use the volume.
     pub is_finished: bool,
-    /// The source of the content, if the driver has stored it.
+    /// The source of the volume's content (nothing, a volume or a snapshot), or `None` if the
+    /// driver has not stored the source.
     pub origin: Option<Origin>,
-    /// Values that the Node service gets in each stage and publish call. They are visible in the
-    /// PV, so they must not be secret.
+    /// The CSI volume context, which the Node service gets in NodeStageVolume and
+    /// NodePublishVolume. The values are visible in the PV, so they must not be secret.
     pub context: HashMap<String, String>,
-    /// The topologies in which the volume is accessible. An empty list means everywhere or, for a
-    /// local volume, on its node.
+    /// The topologies in which the volume is accessible. An empty list means everywhere. With a
+    /// driver for node-local volumes, an empty list means only the driver's own node.
     pub topologies: Vec<Topology>,
-    /// The IDs of the nodes that the volume is attached to, if the driver has set them.
+    /// The IDs of the nodes that the volume is attached to, or `None` if the driver has not
+    /// reported them.
     pub nodes: Option<Vec<String>>,
     /// Whether the backend is creating, deleting, attaching, detaching or resizing the volume.
     pub(crate) is_busy: bool,
@@ -44,9 +46,10 @@ impl Volume {
         Self { is_finished: true, size, ..Self::unfinished(id) }
     }
 
-    /// Describes a volume that the driver still has to work on, for example after an [interrupted
-    /// call](crate::Volumes#interrupted-calls). The service calls the creating method again, with
-    /// this volume in [`NewVolume::unfinished`](crate::NewVolume::unfinished).
+    /// Describes a half-created volume that the driver still has to complete, for example after an
+    /// [interrupted call](crate::Volumes#interrupted-calls). The service then calls `create_volume`
+    /// (or the method that clones or restores) again, with this volume in
+    /// [`NewVolume::unfinished`](crate::NewVolume::unfinished).
     pub fn unfinished(id: impl Into<String>) -> Self {
         Self {
             id: id.into(),
@@ -75,34 +78,36 @@ impl Volume {
     /// reason, and the next attempt creates another volume. Never use it for a volume that may have
     /// data.
     ///
-    /// With remote storage, the service deletes only a volume that this process has requested or
-    /// has seen unfinished. Otherwise the error asks the operator to delete the volume.
+    /// For storage behind an API ([`Remote`](crate::Remote)), the service deletes the volume only
+    /// if this process has requested its creation or has seen it half-created. Otherwise the error
+    /// asks the administrator to delete the volume.
     pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
 
     /// Sets whether the backend is attaching, detaching or resizing the volume. The service waits
-    /// until that work has ended. `false` does not change a [pending](Self::pending) volume.
+    /// until that work has ended. A volume from [`Volume::pending`] stays busy even if `is_busy` is
+    /// false.
     #[must_use]
     pub fn busy(mut self, is_busy: bool) -> Self {
         self.is_busy |= is_busy;
         self
     }
 
-    /// Sets the nodes that the volume is attached to. This replaces
+    /// Sets the nodes that the volume is attached to. The service then does not call
     /// [`Attachment::attached_nodes`](crate::Attachment::attached_nodes).
     ///
-    /// Call it in every state of the volume, even with an empty list. If attachments have their own
-    /// states in the backend, list a node from the start of its attach to the end of its detach,
-    /// and set [`busy`](Self::busy) during both changes.
+    /// Call this method for every volume that you return, even with an empty list. If the backend
+    /// shows attaches and detaches in progress, list a node from the start of its attach to the end
+    /// of its detach, and set [`busy`](Self::busy) during both changes.
     #[must_use]
     pub fn nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes = Some(nodes.into_iter().map(Into::into).collect());
         self
     }
 
-    /// Keeps a value with the volume, such as the backend's own object. This saves a second lookup
-    /// in the methods that get the volume.
+    /// Stores a value of any type in the volume, such as the response of the backend's API. Driver
+    /// methods that get the volume can read the value instead of calling the backend again.
     ///
     /// ```
     /// struct Disk { lun: u8 }
@@ -121,15 +126,16 @@ impl Volume {
         self.details.0.as_ref()?.0.downcast_ref()
     }
 
-    /// Sets the source of the content, so that the service can refuse the same name with another
-    /// source.
+    /// Sets the source of the volume's content. The service can then refuse a CreateVolume request
+    /// that has this volume's name but another source.
     #[must_use]
     pub fn origin(mut self, origin: Origin) -> Self {
         self.origin = Some(origin);
         self
     }
 
-    /// Adds a value for the Node service, such as the address of a server.
+    /// Adds an entry to the CSI volume context, which the Node service gets. An example is the
+    /// address of a server.
     #[must_use]
     pub fn context(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.context.insert(key.into(), value.into());
@@ -144,8 +150,9 @@ impl Volume {
         self
     }
 
-    /// Converts the volume to its CSI message. A volume without topologies gets `local_topology`,
-    /// which is the node of a driver for local volumes.
+    /// Converts the volume to its CSI message. If the volume has no topologies, the message gets
+    /// `local_topology`. That is the topology of the driver's own node, and is set only for a
+    /// driver with node-local volumes.
     pub(crate) fn into_message(self, local_topology: Option<&Topology>) -> csi::Volume {
         let mut accessible_topology = self.topologies;
         if accessible_topology.is_empty() {
@@ -178,7 +185,7 @@ impl fmt::Debug for DriverDetails {
     }
 }
 
-/// The source of a volume's content.
+/// The source of a volume's initial content: nothing, another volume, or a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Origin {
@@ -224,7 +231,7 @@ impl Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// The ID that all later calls use.
+    /// The snapshot ID, which all later gRPC calls use.
     pub id: String,
     /// The ID of the source volume.
     pub volume_id: String,
@@ -237,7 +244,8 @@ pub struct Snapshot {
     pub is_finished: bool,
     /// Whether the snapshot's point in time is fixed, but the snapshot cannot be restored yet.
     pub(crate) is_uploading: bool,
-    /// Whether the backend has not cut the snapshot yet, or is deleting it.
+    /// Whether the backend has not yet fixed the snapshot's point in time, or is deleting the
+    /// snapshot.
     pub(crate) is_pending: bool,
     /// The reason why the snapshot is in an error state, if it is.
     pub(crate) failure: Option<String>,
@@ -260,8 +268,9 @@ impl Snapshot {
         }
     }
 
-    /// Describes a snapshot whose point in time is fixed, but that cannot be restored yet. Callers
-    /// get it with `ready_to_use` false, and may let the application write again.
+    /// Describes a snapshot whose point in time is fixed, but that cannot be restored yet.
+    /// CreateSnapshot returns it with `ready_to_use: false`, and the application may then write to
+    /// the volume again.
     pub fn uploading(
         id: impl Into<String>,
         volume_id: impl Into<String>,
@@ -275,7 +284,8 @@ impl Snapshot {
         }
     }
 
-    /// Describes a snapshot that the driver still has to work on; see [`Volume::unfinished`].
+    /// Describes a half-created snapshot that the driver still has to complete; see
+    /// [`Volume::unfinished`].
     pub fn unfinished(id: impl Into<String>) -> Self {
         Self {
             id: id.into(),
@@ -289,8 +299,8 @@ impl Snapshot {
         }
     }
 
-    /// Describes a snapshot that the backend has not cut yet, or is deleting. The service waits for
-    /// the result.
+    /// Describes a snapshot whose point in time the backend has not fixed yet, or that the backend
+    /// is deleting. The service waits for the result.
     pub fn pending(id: impl Into<String>) -> Self {
         Self { is_pending: true, ..Self::unfinished(id) }
     }
@@ -298,15 +308,16 @@ impl Snapshot {
     /// Describes a snapshot that is in an error state. CreateSnapshot returns INTERNAL with the
     /// reason.
     ///
-    /// The service deletes the snapshot only if it knows that no caller has the ID, because another
-    /// attempt would capture another point in time. If the service cannot tell, its first response
-    /// has the ID and `ready_to_use: false`.
+    /// The service deletes the failed snapshot only if Kubernetes has certainly never received its
+    /// ID, because a new snapshot would capture another point in time. If the service cannot tell,
+    /// the first CreateSnapshot succeeds with the ID and `ready_to_use: false`, and only the retry
+    /// fails.
     pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
 
-    /// Returns whether the snapshot's point in time is fixed. Only such a snapshot is shown to
-    /// callers.
+    /// Returns whether the snapshot's point in time is fixed. CSI calls such a snapshot *cut*. It
+    /// is either ready or still uploading.
     pub(crate) fn is_cut(&self) -> bool {
         self.is_finished || self.is_uploading
     }
@@ -329,8 +340,8 @@ impl Snapshot {
 pub struct Space {
     /// The free bytes for all new volumes together.
     pub available: u64,
-    /// The size in bytes of the largest volume that can be created, if it differs from `available`.
-    /// The scheduler compares PVCs with this size.
+    /// The size in bytes of the largest single volume that can be created, or `None` if only the
+    /// total free space limits the size. The scheduler compares PVCs with this size.
     pub largest_volume: Option<u64>,
 }
 
@@ -348,8 +359,8 @@ impl Space {
     }
 }
 
-/// Converts a size to CSI's signed type. A larger size becomes `i64::MAX`, because storage without
-/// a quota reports the largest possible number.
+/// Converts a size in bytes to CSI's signed type. A size above `i64::MAX` becomes `i64::MAX`,
+/// because storage without a quota can report `u64::MAX` as its free space.
 pub(crate) fn to_csi_size(size: u64) -> i64 {
     size.try_into().unwrap_or(i64::MAX)
 }

@@ -11,11 +11,13 @@ use serde::Deserialize;
 use tokio::sync::Barrier;
 use tonic::{Code, Status};
 
-/// A fake driver with all capabilities. The ID of a volume is `id-` followed by its name.
+/// A fake driver with all capabilities, which keeps its volumes in memory. The ID of a volume is
+/// `id-` followed by its name.
 #[derive(Clone, Default)]
 pub(crate) struct MemoryDriver(Arc<Mutex<MemoryState>>);
 
-/// The volumes and snapshots of a [`MemoryDriver`], and the failures that a test has set.
+/// The volumes and snapshots of a [`MemoryDriver`], and the failures that a test has told this fake
+/// driver to simulate.
 #[derive(Default)]
 pub(crate) struct MemoryState {
     pub(crate) volumes: BTreeMap<String, Volume>,
@@ -44,7 +46,8 @@ pub(crate) enum CreationFault {
     StaysUnfinished,
     /// The creation waits twice at this barrier, so that the test can make another call in between.
     WaitsAtBarrier(Arc<Barrier>),
-    /// The creation returns a volume with another ID than `volume_id` has announced.
+    /// The creation returns a volume whose ID differs from the ID that the driver's `volume_id`
+    /// method has returned for the same name.
     ReturnsOtherId,
 }
 
@@ -179,7 +182,8 @@ impl Snapshots for MemoryDriver {
         self.state().snapshots.remove(id).map(drop).ok_or_else(|| Status::internal("no snapshot"))
     }
 
-    /// Creates the restored volume, but does not store its origin, as some backends do not.
+    /// Creates the restored volume, but does not store which snapshot it came from. Some real
+    /// backends do not store that either.
     async fn restore_snapshot(
         &self,
         new: &NewVolume<StorageClassParameters>,

@@ -1,9 +1,10 @@
 //! Runs the example's driver on a simulated cloud with random faults, and calls it as the sidecars
 //! do.
 //!
-//! The cloud is slow, lags, shows older states again, loses responses, returns 429, hangs and
-//! fails. Meanwhile calls overlap, and the driver is killed. Zones are full, secrets are wrong,
-//! machines are deleted, and an operator imports and renames volumes.
+//! The cloud is slow, shows changes late, shows older states again, loses responses, returns 429,
+//! hangs and fails. Meanwhile calls overlap, and the driver is killed. Zones are full, secrets are
+//! wrong, machines are deleted, and an *operator* (a human administrator) imports and renames
+//! volumes.
 //!
 //! The test checks these invariants:
 //!
@@ -57,8 +58,8 @@ fn a_driver_without_remote_settings_keeps_all_invariants_on_a_slow_cloud() {
     );
 }
 
-/// Runs the simulation for each seed, and panics if any run violates an invariant. For each
-/// violated invariant, it prints one simplified history.
+/// Runs the cloud simulation for each random seed, and panics if any run violates an invariant. For
+/// each violated invariant, prints the event log of one simplified run.
 fn check_all_seeds(plan_for_seed: fn(u64) -> FaultPlan, start: StartDriver) {
     let seeds = std::env::var("CLOUD_SEEDS").unwrap_or_else(|_| "1-200".to_owned());
     let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
@@ -78,7 +79,8 @@ fn check_all_seeds(plan_for_seed: fn(u64) -> FaultPlan, start: StartDriver) {
     assert!(failures.is_empty(), "{}", Vec::from_iter(summary).join("\n"));
 }
 
-/// Runs one simulation with simulated time, and returns the first invariant that it violates.
+/// Runs one simulation of the driver and the cloud with the faults in `plan`. The error is the
+/// first invariant that the run violates.
 fn run_plan(plan: &FaultPlan, start: StartDriver) -> Result<(), Violation> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_time().start_paused(true).build().unwrap().block_on(async {

@@ -1,5 +1,5 @@
-//! Tests slow and remote storage, in situations that the randomized test does not reach. Time is
-//! simulated.
+//! Tests slow storage and *remote* storage (storage behind an API), in situations that the
+//! randomized test does not reach. Time is simulated.
 
 use csi_identity::VolumeExpansion;
 use csi_identity::proto::csi::v1::controller_server::Controller;

@@ -29,39 +29,42 @@ pub(crate) struct SlowDriver(Arc<Mutex<SlowDriverState>>);
 #[derive(Default)]
 pub(crate) struct SlowDriverState {
     pub(crate) volumes: BTreeMap<String, Volume>,
-    /// The only snapshot of the driver. A lookup returns it for any snapshot ID.
+    /// The only snapshot of the fake driver. `find_snapshot` returns it for any snapshot ID.
     pub(crate) snapshot: Option<Snapshot>,
-    /// The time that each call of a driver method takes, by the short name of the method.
+    /// The time for which the fake driver sleeps in each of its methods, by a short method name
+    /// such as `attach`.
     delays: HashMap<&'static str, Duration>,
-    /// Whether the driver runs its delays inside `Call::uninterrupted`.
+    /// Whether the fake driver protects the sleeps that simulate slow methods from cancellation, by
+    /// running them inside `Call::uninterrupted`.
     pub(crate) is_uninterrupted: bool,
     /// The publish context that `attach_volume` returns.
     pub(crate) attach_context: HashMap<String, String>,
-    /// The ID of each volume by its name. If this map is set, the backend gives each new volume the
-    /// lowest free number as its ID.
+    /// The ID of each volume by its name, if the fake backend chooses the IDs. Each new volume then
+    /// gets the lowest free number. With `None`, an ID is `POOL/NAME`.
     pub(crate) ids: Option<HashMap<String, String>>,
-    /// Whether `create_volume` always returns an unfinished volume, even when it is called to
-    /// continue one.
+    /// Whether `create_volume` always returns a half-created volume, even when it is called again
+    /// to complete that volume.
     pub(crate) starts_unfinished: bool,
     /// Whether a volume stays busy after `attach_volume`, as if the attach never ended.
     pub(crate) attaches_slowly: bool,
-    /// Whether `detach_volume` makes a busy volume idle.
+    /// Whether `detach_volume` also ends a stuck attach, so that the volume is no longer reported
+    /// as busy.
     pub(crate) detach_ends_attach: bool,
     /// The stale results that the next calls of `find_volume` return, starting with the last entry.
     pub(crate) stale_lookups: Vec<Option<Volume>>,
-    /// The errors that the next calls of `attach_volume` return although they attach the volume,
-    /// starting with the last entry.
+    /// The errors that the next calls of `attach_volume` return, starting with the last entry. Each
+    /// of those calls still attaches the volume.
     pub(crate) attach_errors: Vec<Status>,
     /// The error that every call of `detach_volume` returns instead of detaching the volume.
     pub(crate) detach_error: Option<Status>,
     /// The zone in which the driver creates every volume, regardless of the request.
     pub(crate) zone: Option<Topology>,
-    /// The error that the next `create_volume` returns. A failed volume then appears one second
-    /// later.
+    /// The error that the next `create_volume` returns. One second after that error, a volume in an
+    /// error state appears in the fake backend.
     pub(crate) creation_error: Option<Status>,
     /// Whether the search for a snapshot by its name finds nothing, as with a stale list.
     pub(crate) has_stale_lists: bool,
-    /// The short names of the driver methods that have been called, in order.
+    /// The short names, such as `attach`, of the driver methods that have been called, in order.
     pub(crate) calls: Vec<&'static str>,
 }
 
@@ -72,7 +75,8 @@ impl SlowDriver {
         self.0.lock()
     }
 
-    /// Creates a driver that has one finished, detached volume: `fast/a` in zone `a`.
+    /// Creates a fake driver with one usable, detached volume. The volume has the ID `fast/a`, and
+    /// is in the zone `a`.
     pub(crate) fn with_volume() -> Self {
         let driver = Self::default();
         let zone = Topology { segments: [("zone".into(), "a".into())].into() };
@@ -81,7 +85,8 @@ impl SlowDriver {
         driver
     }
 
-    /// Returns a new service for this driver, as after a restart. Its storage is not remote.
+    /// Returns a new Controller service for this fake driver, as after a restart. The storage is
+    /// not declared as behind an API.
     pub(crate) fn service(&self) -> ControllerService<Self> {
         let kind = Kind::disk(["ext4"]).multi_node();
         ControllerService::new(self.clone(), kind)
@@ -91,7 +96,8 @@ impl SlowDriver {
             .volume_list()
     }
 
-    /// Returns a new service for this driver that treats the storage as remote, without any lag.
+    /// Returns a new Controller service for this fake driver, with the storage declared as behind
+    /// an API that shows each change at once.
     pub(crate) fn remote_service(&self) -> ControllerService<Self> {
         self.service().remote(Remote::default().lag(Duration::ZERO))
     }
@@ -302,7 +308,7 @@ pub(crate) fn with_15_s_timeout<T>(message: T) -> Request<T> {
     request
 }
 
-/// Returns a CreateVolume request for a volume in the pool `fast`.
+/// Returns a CreateVolume request with the StorageClass parameter `pool: fast`.
 pub(crate) fn request_in_pool(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { parameters: string_map("pool", "fast"), ..create_request(name) }
 }
@@ -327,7 +333,7 @@ pub(crate) async fn attach(
         .publish_context)
 }
 
-/// Detaches the volume `fast/a` from a node.
+/// Detaches the test volume, which has the ID `fast/a`, from a node.
 pub(crate) async fn detach(service: &impl Controller, node: &str) -> Result<(), Status> {
     let volume_id = "fast/a".into();
     let node_id = node.into();
@@ -335,8 +341,8 @@ pub(crate) async fn detach(service: &impl Controller, node: &str) -> Result<(), 
     service.controller_unpublish_volume(with_15_s_timeout(message)).await.map(drop)
 }
 
-/// Calls CreateSnapshot for the snapshot `monday` of the volume `fast/a`, and returns whether the
-/// snapshot is ready to use.
+/// Calls CreateSnapshot with the name `monday` for the volume with the ID `fast/a`, and returns
+/// whether the snapshot is ready to use.
 pub(crate) async fn snapshot_and_check_ready(service: &impl Controller) -> Result<bool, Status> {
     let name = "monday".into();
     let source_volume_id = "fast/a".into();

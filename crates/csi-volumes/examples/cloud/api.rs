@@ -28,11 +28,11 @@ pub(crate) struct Cloud {
 }
 
 impl Cloud {
-    /// Sends one request to the cloud, and parses its JSON response. It never retries, because
-    /// Kubernetes does.
+    /// Sends one request to the cloud, and parses the JSON response. This method never retries,
+    /// because Kubernetes retries the whole gRPC call.
     ///
-    /// The request has a timeout for the sake of the Node service, whose calls nothing else
-    /// cancels.
+    /// The request has its own timeout, because the Node service uses this method too, and nothing
+    /// else cancels a call of the Node service.
     pub(crate) async fn send<T: serde::de::DeserializeOwned>(
         &self,
         method: Method,

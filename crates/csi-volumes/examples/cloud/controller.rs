@@ -1,5 +1,5 @@
-//! Implements the Controller service. Each method sends one request. The service does the waiting,
-//! and recognizes repeated calls.
+//! Implements the Controller service. Each driver method sends one request to the cloud.
+//! `ControllerService` waits for the result, and recognizes repeated gRPC calls.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,13 +17,13 @@ pub(crate) const ZONE: &str = "topology.example.com/zone";
 type NewDisk = NewVolume<Class>;
 type NewDiskSnapshot = NewSnapshot<()>;
 
-/// The parameters of a StorageClass.
+/// The parameters of a StorageClass for this example driver.
 #[derive(Deserialize)]
 pub(crate) struct Class {
     cache: Option<String>,
 }
 
-/// The parameters of a VolumeAttributesClass.
+/// The parameters of a VolumeAttributesClass for this example driver.
 #[derive(Deserialize)]
 pub(crate) struct Speed {
     iops: u32,
@@ -49,7 +49,8 @@ struct Page {
     next: Option<u32>,
 }
 
-/// Converts a volume of the cloud to the type of csi-volumes, according to its status.
+/// Converts a volume from the cloud's API to a `csi_volumes::Volume`. The cloud's status decides
+/// whether the result is pending, failed or finished.
 fn to_volume(item: Item) -> Volume {
     let volume = match &*item.status {
         "creating" | "deleting" => Volume::pending(item.id),
@@ -63,7 +64,8 @@ fn to_volume(item: Item) -> Volume {
     volume.nodes(item.servers).topologies(zone).origin(origin)
 }
 
-/// Converts a snapshot of the cloud to the type of csi-volumes, according to its status.
+/// Converts a snapshot from the cloud's API to a `csi_volumes::Snapshot`. The cloud's status
+/// decides whether the result is pending, uploading, failed or finished.
 fn to_snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot {
     let volume = volume.unwrap_or_default();
     let time = Duration::from_secs_f64(created);
@@ -84,7 +86,8 @@ impl Cloud {
         service.expansion().modification().volume_list().snapshots()
     }
 
-    /// Fetches a volume or snapshot by its ID, or returns `None` if it does not exist.
+    /// Fetches a volume or snapshot by its ID, or returns `None` if it does not exist. `kind` is
+    /// `volumes` or `snapshots`.
     async fn get(&self, kind: &str, id: &str, call: &Call) -> Result<Option<Item>> {
         match self.send(Method::GET, &[kind, id], &json!({}), &call.secrets).await {
             Err(error) if error.code() == Code::NotFound => Ok(None),
@@ -103,7 +106,7 @@ impl Cloud {
         }
     }
 
-    /// Sends a request that changes something, and ignores the body of the response.
+    /// Sends a request that changes or deletes a volume or snapshot, and ignores the response body.
     async fn change(&self, method: Method, path: &[&str], body: Value, call: &Call) -> Result<()> {
         self.send::<Value>(method, path, &body, &call.secrets).await.map(drop)
     }

@@ -45,8 +45,8 @@ struct Share {
 }
 
 impl Share {
-    /// Returns the directory of a volume. Fails if the share is not mounted, because all volumes
-    /// would otherwise seem to be deleted.
+    /// Returns the directory of a volume. Fails if the shared root directory is missing (not
+    /// mounted), because all volumes would otherwise seem to be deleted.
     fn volume_dir(&self, id: &str) -> Result<PathBuf, Status> {
         if !self.root.try_exists().at(&self.root)? {
             let root = self.root.display();

@@ -1,5 +1,7 @@
 //! Handles ControllerPublishVolume, and has the locks and lookups that a detach needs too.
 //!
+//! A *change* here is an attach or detach. A volume is *idle* if the backend is not changing it.
+//!
 //! An attach or detach takes its locks in this order:
 //!
 //! 1. A shared lock on the volume ID. It excludes a deletion, an expansion and a modification, but
@@ -39,11 +41,12 @@ type PublishContext = HashMap<String, String>;
 /// finished.
 const MAX_NODE_WAIT: Duration = Duration::from_secs(300);
 
-/// The locks for attaches and detaches, and the service's memory of those that may still be
-/// running.
+/// The locks for attaches and detaches, and a list of the attaches and detaches that may still be
+/// running in the backend.
 #[derive(Default)]
 pub(super) struct AttachmentState {
-    /// The locks that order the attaches and detaches of each volume.
+    /// One lock for each volume, which makes the attaches and detaches of that volume wait for each
+    /// other.
     volume_locks: Locks,
     /// The locks on each node, and on each pair of a volume and a node.
     node_locks: Locks,
@@ -53,7 +56,8 @@ pub(super) struct AttachmentState {
     /// Whether the driver's `attach_volume` has ever returned a non-empty publish context. `None`
     /// until an attach has succeeded.
     returns_publish_context: Mutex<Option<bool>>,
-    /// The attaches whose outcome is unknown. Only used for storage that is not remote.
+    /// The attaches that failed with an error that leaves their outcome unknown, such as a timeout.
+    /// This set stays empty if the driver has declared its storage as behind an API.
     uncertain_attaches: Mutex<HashSet<AttachmentKey>>,
     /// The detaches that the backend has accepted but not finished, each with its start time.
     running_detaches: Mutex<HashMap<AttachmentKey, Instant>>,
@@ -70,7 +74,8 @@ struct AttachmentKey {
 #[derive(Clone)]
 struct NodeChange {
     volume_id: String,
-    /// The time at which the change started, or at which its call gave up waiting.
+    /// The time at which the attach or detach started, or at which its gRPC call stopped waiting
+    /// for the result.
     since: Instant,
 }
 
@@ -83,9 +88,10 @@ struct AttachmentLocks {
 
 /// A volume that is ready for an attach or detach, together with the lock on the node.
 struct VolumeWithNodeLock {
-    /// The lock on the node, or `None` if the call does not need that lock.
+    /// The lock that keeps other attaches and detaches off the node, or `None` if this gRPC call
+    /// does not need that lock.
     node_lock: Option<Lock>,
-    /// The idle volume, or `None` if it does not exist.
+    /// The volume, which the backend is not changing at the moment, or `None` if it does not exist.
     volume: Option<Volume>,
 }
 
@@ -145,8 +151,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Returns the IDs of the nodes that a volume is attached to. Calls the driver only if the
-    /// volume does not list its nodes.
+    /// Returns the IDs of the nodes that a volume is attached to. Calls the driver only if
+    /// `volume.nodes` is `None`.
     pub(super) async fn find_nodes(
         &self,
         volume: &Volume,
@@ -188,7 +194,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Attaches a volume on storage that is not remote, and returns the driver's publish context.
+    /// Attaches a volume with one driver call, without polling for the result, and returns the
+    /// publish context. This is the attach for storage that is not declared as behind an API.
     ///
     /// The driver is called even if the volume is already attached, because only the driver knows
     /// the publish context.
@@ -226,8 +233,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Attaches a volume on remote storage unless it is already attached, waits until the backend
-    /// shows the attachment, and returns the publish context.
+    /// Attaches a volume on storage behind an API, waits until the API shows the attachment, and
+    /// returns the publish context. The attach request is skipped if `is_attached` is true.
     async fn attach_remote(
         &self,
         mut volume: Volume,
@@ -265,8 +272,9 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Polls until the volume is idle and is attached to `node`, or is detached from it if
-    /// `expects_attached` is false. Returns the volume, or `None` if it has been deleted.
+    /// Polls until the backend has stopped changing the volume, and the volume is attached to
+    /// `node` (or detached from `node`, if `expects_attached` is false). Returns the volume, or
+    /// `None` if it has been deleted.
     async fn wait_for_node(
         &self,
         id: &str,
@@ -293,8 +301,9 @@ impl<V: Volumes> ControllerService<V> {
     /// Takes the locks on a volume for an attach or detach. Clones and snapshots of the volume may
     /// continue meanwhile.
     ///
-    /// The call waits for other attaches and detaches instead of failing. Kubernetes sends them for
-    /// many nodes at once, and doubles its backoff after each ABORTED.
+    /// This method waits for other attaches and detaches of the volume instead of failing.
+    /// Kubernetes sends attaches for many nodes at once, and doubles its backoff after each
+    /// ABORTED.
     async fn lock_attachment(
         &self,
         id: &str,
@@ -317,10 +326,12 @@ impl<V: Volumes> ControllerService<V> {
         })
     }
 
-    /// Locks the node if the driver allows only one call per node, and returns the lock with an
-    /// up-to-date copy of the volume. `volume` must be idle.
+    /// Locks the node if the driver allows only one attach or detach at a time on each node.
+    /// Returns the lock with an up-to-date copy of the volume. Pass a `volume` that the backend is
+    /// not changing.
     ///
-    /// The node is not locked while the call waits for a busy volume, so other volumes can use it.
+    /// If the backend starts to change the volume meanwhile, this method waits without holding the
+    /// lock, so that other volumes can be attached to the node.
     async fn lock_node(
         &self,
         id: &str,
@@ -357,10 +368,11 @@ impl<V: Volumes> ControllerService<V> {
         self.remote.as_ref().is_some_and(|remote| remote.has_one_call_per_node)
     }
 
-    /// Runs an attach or detach, and remembers it for the node if its outcome stays unknown.
+    /// Runs `change`, an attach or detach of the volume `id`. If its outcome stays unknown,
+    /// remembers that the backend may still be working on `node`.
     ///
-    /// The change can continue in the backend after its call has ended. If the driver allows only
-    /// one call per node, the next call for that node must wait for the change.
+    /// If the driver allows only one attach or detach at a time on each node, the next gRPC call
+    /// for that node then waits for the backend. For other drivers, nothing is remembered.
     async fn track_change<R>(
         &self,
         node: &str,
@@ -389,8 +401,8 @@ impl<V: Volumes> ControllerService<V> {
 
     /// Waits until the backend has finished the last attach or detach on a node.
     ///
-    /// A change older than [`MAX_NODE_WAIT`] is ignored, so that one stuck volume cannot block the
-    /// node forever.
+    /// An attach or detach older than [`MAX_NODE_WAIT`] is ignored, so that one stuck volume cannot
+    /// block the node forever.
     async fn wait_for_last_change(&self, node: &str, call: &Call) -> Result<(), Status> {
         let last_changes = &self.attachment_state.last_changes;
         let last_change = last_changes.lock().get(node).cloned();

@@ -1,5 +1,7 @@
 //! Runs one CreateVolume or CreateSnapshot call by executing the actions of the state machine.
 //!
+//! *Object* means the volume or snapshot.
+//!
 //! The [`CreationMachine`] makes all decisions. This module does the I/O: it takes the locks, calls
 //! the driver, and passes each result back as an event. The call keeps every lock until it ends,
 //! because the state machine relies on that when it deletes an object.
@@ -25,16 +27,19 @@ use crate::{Call, Volumes};
 /// The steps of a creation that differ between a volume and a snapshot. `T` is the created object.
 #[tonic::async_trait]
 pub(super) trait CreateRequest<T>: Send {
-    /// Returns hashes of the request, which tell a retry from another request for the same name.
+    /// Returns hashes of the create request. The service compares them to distinguish a retry from
+    /// a different request with the same volume or snapshot name.
     fn fingerprint(&self) -> RequestFingerprint;
-    /// Calls the driver to get the ID that the object with the requested name has, or will have.
+    /// Calls the driver to get the ID of the volume or snapshot with the requested name. Returns
+    /// `None` if the name has no ID yet.
     async fn search(&self) -> Result<Option<String>, Status>;
-    /// Checks that the object can be created, and looks up the volume or snapshot to copy from.
+    /// Checks that the volume or snapshot can be created, and looks up its data source.
     async fn prepare(&mut self) -> Result<(), Status>;
-    /// Calls the driver to create the object, or to continue with the `unfinished` object.
+    /// Calls the driver to create the volume or snapshot, or to complete the half-created
+    /// `unfinished`. `token` is the idempotency token for the backend.
     async fn create(&mut self, unfinished: Option<T>, token: String) -> Result<T, Status>;
-    /// Compares a created object with the request, and applies the requested size and attributes.
-    /// Returns ALREADY_EXISTS if the object does not fit the request.
+    /// Compares a created volume or snapshot with the request, and applies the requested size and
+    /// attributes. Returns ALREADY_EXISTS if `object` does not fit the request.
     async fn finish(&self, object: &mut T, provenance: Provenance) -> Result<(), Status>;
 }
 
@@ -136,15 +141,17 @@ struct CreationAttempt<'a, V: Volumes, T> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     name: &'a str,
-    /// The locks that the call holds: on the name, on the source, and on each ID that it looked up.
+    /// The locks that this create call holds: on the requested name, on the source volume or
+    /// snapshot, and on each ID that the call has looked up.
     locks: HashMap<String, Lock>,
-    /// The volume or snapshot that the last lookup or creation returned.
+    /// The volume or snapshot that the driver has returned most recently in this gRPC call, if any.
     object: Option<T>,
 }
 
 impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
-    /// Runs the `Search` action: gets the ID for the name, after earlier changes of the name are
-    /// visible.
+    /// Calls the driver to get the ID for the requested volume or snapshot name. If an earlier
+    /// creation of that name had an unknown outcome, first waits until the backend must show the
+    /// result.
     async fn search(
         &mut self,
         request: &mut dyn CreateRequest<T>,
@@ -154,7 +161,8 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         request.search().await.map(CreationEvent::Searched)
     }
 
-    /// Runs the `Find` action: locks the ID and looks it up, after earlier changes are visible.
+    /// Locks `id`, and looks up its volume or snapshot. If an earlier change of that object had an
+    /// unknown outcome, first waits until the backend must show the result.
     async fn find(&mut self, id: &str) -> Result<CreationEvent<'_>, Status> {
         self.lock(id)?;
         self.service.unconfirmed.wait(self.name, self.call).await?;
@@ -163,7 +171,7 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         Ok(CreationEvent::Found(self.object.as_ref().map(observe)))
     }
 
-    /// Runs the `Poll` action: waits for the next poll interval, and looks the ID up again.
+    /// Waits for the next poll interval, and looks up the volume or snapshot with this ID again.
     async fn poll(
         &mut self,
         id: &str,
@@ -174,7 +182,8 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         Ok(CreationEvent::Found(self.object.as_ref().map(observe)))
     }
 
-    /// Runs the `Create` action: calls the driver, and records that the new object exists.
+    /// Calls the driver to create the volume or snapshot with the idempotency token `token`, and
+    /// remembers that the new object exists.
     async fn create(
         &mut self,
         request: &mut dyn CreateRequest<T>,
@@ -193,7 +202,8 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         Ok(CreationEvent::Created(id, observe(created)))
     }
 
-    /// Returns the volume or snapshot from the last lookup or creation. Panics if there is none.
+    /// Returns the volume or snapshot that the driver has returned most recently. Panics if there
+    /// is none.
     fn object(&mut self) -> &mut T {
         self.object.as_mut().expect("the machine finishes only an object that it has just got")
     }
@@ -208,7 +218,8 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
     }
 }
 
-/// Extracts the state that the state machine needs from a volume or snapshot.
+/// Extracts the creation state and the busy flag of a volume or snapshot, as input for the creation
+/// state machine.
 fn observe(object: &impl StorageObject) -> Observation<'_> {
     Observation { state: object.state(), is_busy: object.is_busy() }
 }

@@ -17,18 +17,19 @@ use super::{ControllerService, require_capability};
 use crate::kind::{SizeRange, min_filesystem_size};
 use crate::{Access, Call, NewVolume, Origin, Snapshot, Volume, Volumes};
 
-/// A validated CreateVolume request, with the state that its steps share.
+/// A validated CreateVolume request, with the data that the steps of the volume's creation share.
 struct VolumeRequest<'a, V: Volumes> {
     service: &'a ControllerService<V>,
     call: &'a Call,
-    /// The description of the volume that the driver gets.
+    /// The description of the requested volume that is passed to the driver.
     new: NewVolume<V::Parameters>,
     range: SizeRange,
-    /// The topologies of which the volume must be accessible in at least one. An empty list allows
-    /// any topology.
+    /// The `requisite` topologies of the CreateVolume request. The volume must be accessible in at
+    /// least one of them. An empty list allows any topology.
     requisite: Vec<Topology>,
     fingerprint: RequestFingerprint,
-    /// The volume to clone or the snapshot to restore. `prepare` looks it up.
+    /// The volume to clone or the snapshot to restore. `None` for an empty volume, and before the
+    /// method `prepare` has looked up the source.
     source: Option<ContentSource>,
 }
 
@@ -126,16 +127,19 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
         Ok(())
     }
 
-    /// Returns whether the driver reports another content source for the volume than the request
-    /// has.
+    /// Returns whether the content source (snapshot or volume) of the existing `volume` differs
+    /// from the requested source. Returns false if the driver does not report the source.
     fn has_other_origin(&self, volume: &Volume) -> bool {
         volume.origin.as_ref().is_some_and(|origin| *origin != self.new.origin)
     }
 
-    /// Returns whether CreateVolume may return this volume, given where the volume is accessible.
+    /// Returns whether the topology of `volume` is acceptable as the result of this CreateVolume
+    /// request.
     ///
-    /// A backend may choose the zone itself, mostly for a clone or restore. The service accepts
-    /// such a volume: it would leak otherwise, and the next volume would be in the same zone.
+    /// A volume outside the requested topology is accepted if this process has created it for the
+    /// same requested topology, or if it is a clone or restore that this process has not created.
+    /// Some backends choose the zone themselves. A refusal would leak the volume, and the next
+    /// volume would be in the same zone.
     fn accepts_topology(&self, volume: &Volume, provenance: Provenance) -> bool {
         if !self.is_outside_requested_topology(volume) {
             return true;
@@ -272,7 +276,8 @@ impl<V: Volumes> CreateRequest<Volume> for VolumeRequest<'_, V> {
     }
 }
 
-/// Hashes a CreateVolume request, so that a retry can be told from another request.
+/// Hashes a CreateVolume request, to distinguish a retry from a different request with the same
+/// volume name.
 ///
 /// The order of the requisite topologies is ignored, because it can change in a retry.
 fn fingerprint(request: &CreateVolumeRequest) -> RequestFingerprint {

@@ -5,8 +5,9 @@
 
 use tonic::{Code, Status};
 
-/// Returns whether an error is final: Kubernetes assumes that nothing was created, and stops
-/// retrying if the PVC or VolumeSnapshot is deleted.
+/// Returns whether a gRPC error is *final*, which is every code except CANCELLED,
+/// DEADLINE_EXCEEDED, UNAVAILABLE and ABORTED. After a final error, Kubernetes assumes that nothing
+/// was created, and stops retrying if the PVC or VolumeSnapshot is deleted.
 pub(super) fn is_final(error: &Status) -> bool {
     use Code::*;
     !matches!(error.code(), Cancelled | DeadlineExceeded | Unavailable | Aborted)
@@ -14,13 +15,14 @@ pub(super) fn is_final(error: &Status) -> bool {
 
 /// Returns whether an error proves that the backend refused the request and changed nothing.
 ///
-/// INTERNAL is final but proves nothing, because drivers often return it for an HTTP 500.
+/// INTERNAL does not prove that, because drivers often return INTERNAL for an HTTP 500.
 pub(super) fn is_refusal(error: &Status) -> bool {
     is_final(error) && !matches!(error.code(), Code::Internal | Code::Unknown | Code::DataLoss)
 }
 
 /// Changes the code of an error to UNAVAILABLE, so that Kubernetes retries a creation that may have
-/// left an object behind. The message of `cause` is appended if it is different.
+/// left a volume or snapshot behind. The message of `cause` is appended, unless both errors have
+/// the same message.
 pub(super) fn to_transient(error: Status, cause: Option<Status>) -> Status {
     if let Some(cause) = cause
         && cause.message() != error.message()

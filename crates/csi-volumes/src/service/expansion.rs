@@ -1,4 +1,5 @@
-//! Handles ControllerExpandVolume, and grows new volumes that the backend has created too small.
+//! Handles ControllerExpandVolume, and grows new volumes that the backend has created smaller than
+//! requested.
 
 use csi_identity::proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpandVolumeResponse};
 use csi_identity::{NodeCapability, VolumeExpansion};
@@ -43,7 +44,7 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Calls the driver to grow a volume to at least `size` bytes, and returns the new size. For
-    /// remote storage, it waits until a lookup shows that size.
+    /// storage behind an API, also waits until the API shows that size.
     pub(super) async fn grow(
         &self,
         volume: &Volume,

@@ -12,11 +12,13 @@ use crate::{Call, Volumes};
 
 /// Implements `Controller` from a table of gRPC methods and their handlers.
 ///
-/// A row ends in `with secrets` if its request has secrets, which the handler gets in its [`Call`].
+/// A row ends with the words `with secrets` if its request has a `secrets` field. The handler then
+/// gets the secrets in its [`Call`].
 macro_rules! implement_controller {
     ($($method:ident($request:ident) -> $response:ident = $handler:ident $(with $secrets:ident)?;)*) => {
-        /// Lets a driver wrap the service in its own `Controller`. A wrapped service has no local
-        /// topology, and shares no locks with the Node service.
+        /// Implements the gRPC `Controller` trait, so that a driver can forward calls to this
+        /// service from its own `Controller`. In that setup, the service does not know the topology
+        /// of the local node, and shares no locks with the Node service.
         #[tonic::async_trait]
         impl<V: Volumes> Controller for ControllerService<V> {
             async fn controller_get_capabilities(

@@ -1,4 +1,4 @@
-//! Handles ListVolumes, and caches the list of a remote backend between pages.
+//! Handles ListVolumes, and caches the volume list of a storage API between pages.
 
 use std::time::Duration;
 
@@ -12,10 +12,12 @@ use super::{ControllerService, require_capability};
 use crate::pagination::{Page, select_page};
 use crate::{Call, Volume, Volumes};
 
-/// The longest time for which later pages of ListVolumes are served from the cached list.
+/// The longest time for which the second and later pages of ListVolumes are served from the volume
+/// list that was fetched for the first page.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// A cache of a remote backend's volumes for the later pages of one ListVolumes sequence.
+/// A cache of the backend's volume list, from which the second and later pages of ListVolumes are
+/// served.
 ///
 /// Without the cache, each page would have to read the whole list from the backend again.
 #[derive(Default)]
@@ -34,8 +36,8 @@ impl VolumeListCache {
 }
 
 impl<V: Volumes> ControllerService<V> {
-    /// Handles ListVolumes: returns one page of the finished volumes, with their nodes if the
-    /// driver attaches volumes.
+    /// Handles ListVolumes: returns one page of the completely created volumes. If the driver
+    /// supports attaching, each entry has the nodes that the volume is attached to.
     pub(super) async fn handle_list_volumes(
         &self,
         request: ListVolumesRequest,
@@ -72,8 +74,9 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ListVolumesResponse { entries, next_token })
     }
 
-    /// Returns the cached volumes if the request continues a recent list, and otherwise lists the
-    /// volumes of the driver. The cache is empty afterwards.
+    /// Returns the volumes for one page of ListVolumes. They come from the cache if
+    /// `starting_token` is set and the cache has not expired, and otherwise from the driver. The
+    /// cache is empty afterwards.
     async fn take_cached_or_fetch_volumes(
         &self,
         starting_token: &str,

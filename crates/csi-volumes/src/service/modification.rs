@@ -40,7 +40,7 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Fails with INVALID_ARGUMENT if the parameters of a VolumeAttributesClass are invalid, or if
-    /// the driver supports none. An empty map is always valid.
+    /// the driver does not support VolumeAttributesClasses. An empty map is always valid.
     pub(super) fn check_attributes(&self, attributes: &AttributeMap) -> Result<(), Status> {
         if attributes.is_empty() {
             return Ok(());
@@ -58,7 +58,7 @@ impl<V: Volumes> ControllerService<V> {
 /// trait object without knowing the driver's attribute type.
 #[tonic::async_trait]
 pub(super) trait DynModification: Send + Sync {
-    /// Fails if the attributes cannot be parsed into the driver's type.
+    /// Fails if the parameters of a VolumeAttributesClass cannot be parsed into the driver's type.
     fn check(&self, attributes: &AttributeMap) -> Result<(), Status>;
     /// Parses the attributes, and passes them to the driver's `modify_volume`.
     async fn set(

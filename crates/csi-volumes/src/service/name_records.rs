@@ -1,5 +1,10 @@
 //! Stores what the service knows about each volume or snapshot name between calls.
 //!
+//! The *record* of a name ([`NameRecord`]) has the ID of its volume or snapshot, and the progress
+//! of the creation. An *idempotency token* lets a backend recognize a retried create request. A
+//! token is *spent* when it can no longer create anything, for example after the backend has
+//! refused it.
+//!
 //! A CreateVolume or CreateSnapshot call takes the record of its name out of the table as a
 //! [`NameEntry`], and puts it back when the entry is dropped. The call holds the lock on the name
 //! during that time, so no other call can miss the record. Records expire, and exist only in
@@ -17,19 +22,22 @@ use tokio::time::Instant;
 
 use super::state_machine::{ID_LIFETIME, NameRecord};
 
-/// The time for which the record of an unfinished creation is kept for a retry. It must be longer
-/// than any `--retry-interval-max` of the sidecars.
+/// The time for which the service remembers the progress of an unfinished CreateVolume or
+/// CreateSnapshot, for a retry. It must be longer than any `--retry-interval-max` of the sidecars.
 const RETRY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// The creation records of all volume and snapshot names that recent calls have used.
+/// An in-memory table with the ID and the creation progress for each volume or snapshot name that a
+/// recent CreateVolume or CreateSnapshot has used.
 #[derive(Default)]
 pub(super) struct NameRecords(Mutex<RecordTable>);
 
-/// The creation records by name, with an index that finds the names for an ID.
+/// The remembered ID and creation progress for each volume or snapshot name, with an index from IDs
+/// back to names.
 #[derive(Default)]
 struct RecordTable {
     records: HashMap<NameKey, StoredRecord>,
-    /// The names whose record refers to each volume or snapshot ID.
+    /// An index from each volume or snapshot ID to the names for which the service remembers that
+    /// ID.
     by_id: HashMap<IdKey, Vec<String>>,
 }
 
@@ -47,33 +55,37 @@ struct IdKey {
     id: String,
 }
 
-/// The creation record of a name while no call is using it.
+/// The remembered ID and creation progress of one volume or snapshot name, as stored between two
+/// gRPC calls.
 struct StoredRecord {
     record: NameRecord,
-    /// The random number from which the name's later idempotency tokens are derived.
+    /// The random number from which all idempotency tokens for this volume or snapshot name are
+    /// derived, except the first token.
     salt: u64,
     expires: Instant,
 }
 
-/// The creation record of a name while a call is using it. Dropping the entry stores the record
-/// again, also after a panic.
+/// The remembered ID and creation progress of one volume or snapshot name, taken out of the shared
+/// table for one gRPC call. Dropping the entry puts the data back, also after a panic.
 pub(super) struct NameEntry<'a> {
     names: &'a NameRecords,
     pub(super) record: NameRecord,
     pub(super) tokens: IdempotencyTokens,
 }
 
-/// The sequence of idempotency tokens for one volume or snapshot name.
+/// Generates the idempotency tokens for one volume or snapshot name. A backend uses such a token to
+/// recognize a retried create request.
 pub(super) struct IdempotencyTokens {
     key: NameKey,
-    /// The random number from which all tokens except the first are derived.
+    /// The random number from which all idempotency tokens except the first are derived.
     salt: u64,
 }
 
 impl NameRecords {
-    /// Takes the record of a name out of the table, or starts a new record if none is stored.
+    /// Takes the remembered ID and creation progress of a volume or snapshot name out of the table.
+    /// The entry is empty if nothing is remembered.
     ///
-    /// The caller must hold the lock on the name until it drops the entry.
+    /// Hold the lock on the name until the entry is dropped.
     pub(super) fn entry(&self, kind: &'static str, name: &str) -> NameEntry<'_> {
         let key = NameKey { kind, name: name.to_owned() };
         let (record, salt) = match self.0.lock().remove(&key) {
@@ -83,8 +95,8 @@ impl NameRecords {
         NameEntry { names: self, record, tokens: IdempotencyTokens { key, salt } }
     }
 
-    /// Makes all stored records forget this ID, because its object was deleted or the ID now
-    /// belongs to a new object. Some backends reuse IDs.
+    /// Forgets which names belong to this volume or snapshot ID. Call this after the object was
+    /// deleted, or after the backend has reused the ID for a new object.
     pub(super) fn release(&self, kind: &'static str, id: &str) {
         let mut table = self.0.lock();
         let names = table.by_id.remove(&IdKey { kind, id: id.to_owned() }).unwrap_or_default();
@@ -117,9 +129,10 @@ impl RecordTable {
         Some(stored)
     }
 
-    /// Removes the expired records, and rebuilds the index of IDs.
+    /// Removes the expired entries from the table of remembered names, and rebuilds the index of
+    /// IDs.
     ///
-    /// The new table has capacity for twice the remaining records, so this cleanup rarely runs.
+    /// The new table has capacity for twice the remaining entries, so this cleanup rarely runs.
     fn remove_expired(&mut self, now: Instant) {
         let mut records = take(self).records;
         records.retain(|_, stored| now < stored.expires);
@@ -148,11 +161,11 @@ impl Drop for NameEntry<'_> {
 }
 
 impl IdempotencyTokens {
-    /// Returns the idempotency token, a UUID, to use after `spent_tokens` earlier tokens were used
-    /// up.
+    /// Returns the idempotency token, a UUID, for the next create request. `spent_tokens` is the
+    /// number of earlier tokens for the same name that can no longer be used.
     ///
-    /// The first token is the same in every process. Later tokens are random, because a new process
-    /// would otherwise have to try each spent token again.
+    /// The first token is the same in every process. Later tokens are random, because a restarted
+    /// process would otherwise have to try each unusable token again.
     pub(super) fn get(&self, spent_tokens: u32) -> String {
         let NameKey { kind, name } = &self.key;
         let number =
@@ -172,17 +185,19 @@ mod tests {
 
     use super::*;
 
-    /// Returns the idempotency token of the volume `pvc-1` after this many tokens were spent.
+    /// Returns the idempotency token of the volume `pvc-1` that follows `spent_tokens` earlier
+    /// tokens.
     fn token(names: &NameRecords, spent_tokens: u32) -> String {
         names.entry("volume", "pvc-1").tokens.get(spent_tokens)
     }
 
-    /// Stores a record in which `name` has this ID.
+    /// Makes `names` remember that the volume or snapshot called `name` has this ID.
     fn store(names: &NameRecords, kind: &'static str, name: &str, id: &str) {
         names.entry(kind, name).record = NameRecord::with_id(id);
     }
 
-    /// Two versions of a driver must use the same token for a name during a rolling update.
+    /// Checks the token against a fixed value, because the old and the new version of a driver must
+    /// send the same idempotency token for a volume name during a rolling update.
     #[test]
     fn the_first_idempotency_token_of_a_name_is_the_same_in_every_version() {
         assert_eq!(token(&NameRecords::default(), 0), "476b74cf-411e-4bf9-a3ca-5a155fd3a228");
@@ -228,7 +243,8 @@ mod tests {
         }
     }
 
-    /// This test takes under a second. It would take minutes if each release had to scan all names.
+    /// Checks that forgetting an ID does not scan all remembered names. The test takes under a
+    /// second, and would take minutes with such a scan.
     #[test]
     fn storing_and_releasing_50000_names_stays_fast() {
         let names = NameRecords::default();

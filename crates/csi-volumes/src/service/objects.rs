@@ -1,7 +1,8 @@
 //! Finds, waits for, changes and deletes volumes and snapshots. Both are called *objects* here.
 //!
-//! A remote backend can show a change late, or show an older state again. Two records protect the
-//! service from acting on a stale lookup, and [`ControllerService::change_and_confirm`] fills both:
+//! A *lookup* reads an object from the backend. A backend behind an API can show a change late, or
+//! show an older state again, for a time that is called its *lag*. Two lists protect the service
+//! from acting on a stale lookup, and [`ControllerService::change_and_confirm`] fills both:
 //!
 //! - After a change with an unknown outcome, lookups first wait for the lag
 //!   (`unconfirmed_changes`).
@@ -19,35 +20,39 @@ use crate::{Call, Snapshot, Volume, Volumes};
 /// The operations that volumes and snapshots share, so that the same code can handle both.
 #[tonic::async_trait]
 pub(super) trait StorageObject: Clone + Send + Sync + 'static {
-    /// The word for this kind of object in messages and map keys: `volume` or `snapshot`.
+    /// The word for this kind of object, `volume` or `snapshot`, which is used in messages and as
+    /// part of map keys.
     const KIND: &str;
     const IS_SNAPSHOT: bool;
 
     fn id(&self) -> &str;
-    /// Returns whether the creation of the object has succeeded, has failed, or is unfinished.
+    /// Returns whether the creation of the volume or snapshot has succeeded, has failed, or is
+    /// unfinished.
     fn state(&self) -> ObjectState<'_>;
-    /// Returns whether the object's content is complete. A snapshot that is uploading is not ready.
+    /// Returns whether the content of the volume or snapshot is complete. A snapshot that is still
+    /// uploading is not ready.
     fn is_ready(&self) -> bool;
-    /// Returns whether the backend is changing the object.
+    /// Returns whether the backend is changing the volume or snapshot at the moment.
     fn is_busy(&self) -> bool;
-    /// Returns whether this copy of the object is stale, because it does not show `effect`.
+    /// Returns whether this copy of the volume or snapshot is stale, because it does not show
+    /// `effect`, the result of a recent attach, detach or expansion.
     fn contradicts(&self, effect: &ChangeEffect) -> bool;
 
-    /// Calls the driver once to find the object with this ID. The result may be stale.
+    /// Calls the driver once to find the volume or snapshot with this ID. The result may be stale.
     async fn look_up<V: Volumes>(
         service: &ControllerService<V>,
         id: &str,
         call: &Call,
     ) -> Result<Option<Self>, Status>;
 
-    /// Fails if the object is in use, and so must not be deleted.
+    /// Fails if the volume or snapshot is in use, and so must not be deleted.
     async fn check_unused<V: Volumes>(
         &self,
         service: &ControllerService<V>,
         call: &Call,
     ) -> Result<(), Status>;
 
-    /// Calls the driver to delete the object with this ID, without any checks.
+    /// Calls the driver to delete the volume or snapshot with this ID, without any checks.
     async fn delete<V: Volumes>(
         service: &ControllerService<V>,
         id: &str,
@@ -58,15 +63,17 @@ pub(super) trait StorageObject: Clone + Send + Sync + 'static {
 /// The creation state of a volume or snapshot, as the driver reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ObjectState<'a> {
-    /// The volume is finished, or the snapshot is cut. Callers may get the object's ID.
+    /// The volume is completely created, or the snapshot's point in time is fixed. A gRPC response
+    /// may contain the ID.
     Created,
-    /// The driver or the backend has not finished creating the object, or is deleting it.
+    /// The driver or the backend has not finished creating the volume or snapshot, or is deleting
+    /// it.
     Unfinished,
-    /// The object is in an error state. Holds the reason that the driver gave.
+    /// The volume or snapshot is in an error state. Holds the reason that the driver gave.
     Failed(&'a str),
 }
 
-/// A change of a volume or snapshot that a lookup has shown to be complete.
+/// A change of a volume or snapshot, such as an attach, that the backend has shown as complete.
 pub(super) struct ConfirmedChange {
     /// The kind of the changed object: `volume` or `snapshot`.
     pub(super) kind: &'static str,
@@ -91,8 +98,9 @@ impl<V: Volumes> ControllerService<V> {
         self.repeat_while_stale(T::KIND, id, call, || T::look_up(self, id, call), contradicts).await
     }
 
-    /// Repeats `look_up` until its result agrees with the service's recent changes of the object,
-    /// or until the lag of those changes has passed.
+    /// Repeats `look_up` while its result contradicts a change that this service has recently made
+    /// to the volume or snapshot. A change counts as recent for the longest time that the storage
+    /// API may need to show it.
     pub(super) async fn repeat_while_stale<R, F: Future<Output = Result<R, Status>>>(
         &self,
         kind: &'static str,
@@ -129,7 +137,8 @@ impl<V: Volumes> ControllerService<V> {
         Ok(found)
     }
 
-    /// Polls a volume or snapshot until `is_reached` accepts it and it is not busy.
+    /// Polls a volume or snapshot until `is_reached` returns true for it and the backend is no
+    /// longer changing it. Returns `None` if the object does not exist.
     ///
     /// `goal` names the expected state for the ABORTED error that is returned at the deadline.
     pub(super) async fn wait_until<T: StorageObject>(
@@ -149,9 +158,10 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Looks up a volume or snapshot, and retries after transient errors until the deadline.
+    /// Looks up a volume or snapshot, and retries after transient errors until the gRPC deadline.
     ///
-    /// `goal` names the state that the caller waits for, for the error message.
+    /// `goal` is a word for the awaited state, such as `deleted`. It appears only in the error
+    /// message.
     pub(super) async fn find_with_retries<T: StorageObject>(
         &self,
         id: &str,
@@ -169,10 +179,11 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Runs `work`, a driver method that changes a volume or snapshot. For remote storage, it then
-    /// runs `confirm`, which waits until a lookup shows the change.
+    /// Runs `work`, a driver method that changes a volume or snapshot. For storage behind an API,
+    /// then runs `confirm`, which waits until the API shows the change.
     ///
-    /// If the outcome stays unknown, later lookups of `name_or_id` first wait for the lag.
+    /// If the outcome stays unknown, the next gRPC call for `name_or_id` first waits for the
+    /// longest time that the API may need to show a change.
     pub(super) async fn change_and_confirm<R>(
         &self,
         method: &str,
@@ -199,8 +210,9 @@ impl<V: Volumes> ControllerService<V> {
         result
     }
 
-    /// Runs `work`, a driver method that creates a volume or snapshot. After any error, later
-    /// lookups of `name` first wait for the lag.
+    /// Runs `work`, a driver method that creates a volume or snapshot. After an error, the next
+    /// search for `name` first waits for the longest time that the storage API may need to show a
+    /// new object.
     pub(super) async fn run_creation<T>(
         &self,
         method: &str,
@@ -216,8 +228,8 @@ impl<V: Volumes> ControllerService<V> {
         result
     }
 
-    /// Handles DeleteVolume and DeleteSnapshot: locks the ID, deletes the object, and forgets the
-    /// ID.
+    /// Handles DeleteVolume and DeleteSnapshot: locks the ID, deletes the volume or snapshot, and
+    /// forgets which name had this ID.
     pub(super) async fn delete_by_id<T: StorageObject>(
         &self,
         id: &str,
@@ -258,8 +270,9 @@ impl<V: Volumes> ControllerService<V> {
     }
 }
 
-/// Returns at once without a confirmed change. Pass this future as the `confirm` step for a change
-/// that no lookup can show.
+/// Returns `Ok(None)` immediately. Pass this future as the `confirm` argument of
+/// `change_and_confirm` if the service cannot poll for the result of a change, such as new volume
+/// attributes.
 pub(super) async fn no_confirmation() -> Result<Option<ConfirmedChange>, Status> {
     Ok(None)
 }
@@ -269,9 +282,10 @@ pub(super) fn failed_object_error(kind: &str, id: &str, reason: &str) -> Status 
     Status::internal(format!("{kind} {id} has failed: {reason}"))
 }
 
-/// Returns the volume or snapshot that a lookup found, if callers may use it.
+/// Returns the volume or snapshot in `found` if its creation has succeeded.
 ///
-/// Fails with INTERNAL for a failed object, and with NOT_FOUND for a missing or unfinished object.
+/// Fails with INTERNAL if the object is in an error state, and with NOT_FOUND if it is missing or
+/// half-created.
 pub(super) fn require_usable<T: StorageObject>(id: &str, found: Option<T>) -> Result<T, Status> {
     if let Some(object) = found {
         match object.state() {

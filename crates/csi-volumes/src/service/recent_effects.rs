@@ -1,7 +1,8 @@
 //! Remembers the effects of the service's recent changes, to recognize stale lookups.
 //!
-//! An API with replicas can show a change, and then show the older state again. So until the lag
-//! has passed, a lookup that contradicts a recent effect proves nothing, and is repeated.
+//! An API with replicas can show a change, and then show the older state again. The *lag* is the
+//! longest time until all reads (*lookups*) show a change. During that time, a lookup that
+//! contradicts the result (*effect*) of the change proves nothing, and is repeated.
 //!
 //! A later change does not remove an earlier effect. If the later change undoes that effect, its
 //! own confirmation therefore waits for the end of the lag. Until then, a lookup could show the
@@ -27,10 +28,11 @@ pub(super) enum ChangeEffect {
     Expanded(u64),
 }
 
-/// The effects of recent changes that a lookup in a lagging backend may not show yet.
+/// The results of the service's recent changes, such as attaches, that the storage API may not show
+/// yet. They are used to recognize stale responses.
 #[derive(Default)]
 pub(super) struct RecentEffects {
-    /// The longest time until all lookups show a change.
+    /// The longest delay until all reads from the storage API show a change.
     lag: Duration,
     by_object: Mutex<HashMap<ObjectKey, Vec<TimedEffect>>>,
 }
@@ -42,7 +44,8 @@ struct ObjectKey {
     id: String,
 }
 
-/// The effect of a change, with the time from which all lookups show that effect.
+/// The result of a change to a volume or snapshot, with the time from which all reads from the
+/// storage API show that result.
 struct TimedEffect {
     effect: ChangeEffect,
     visible_at: Instant,
@@ -53,8 +56,9 @@ impl RecentEffects {
         Self { lag, ..Self::default() }
     }
 
-    /// Records the effect of a change on a volume or snapshot. The lag starts now, because the
-    /// backend may have finished the change long after accepting it.
+    /// Remembers the result of a change to a volume or snapshot, for as long as the storage API may
+    /// still show the older state. That time is counted from now, because the backend may have
+    /// finished the change long after accepting it.
     pub(super) fn add(&self, kind: &'static str, id: &str, effect: ChangeEffect) {
         if self.lag.is_zero() {
             return;
@@ -74,7 +78,8 @@ impl RecentEffects {
         effects.push(TimedEffect { effect, visible_at });
     }
 
-    /// Returns the effects on a volume or snapshot that a lookup may miss if it starts now.
+    /// Returns the results of recent changes to a volume or snapshot that the storage API may not
+    /// show yet.
     pub(super) fn unsettled_effects(&self, kind: &'static str, id: &str) -> Vec<ChangeEffect> {
         let by_object = self.by_object.lock();
         let Some(effects) = by_object.get(&ObjectKey { kind, id: id.to_owned() }) else {
@@ -89,8 +94,8 @@ impl RecentEffects {
 }
 
 impl ChangeEffect {
-    /// Returns whether the list of a volume's nodes is stale, because it does not show this attach
-    /// or detach.
+    /// Returns whether `nodes`, the nodes that a volume is reported as attached to, is stale
+    /// because it does not show this attach or detach.
     pub(super) fn contradicts_nodes(&self, nodes: &[String]) -> bool {
         match self {
             Self::AttachedTo(node) => !nodes.contains(node),

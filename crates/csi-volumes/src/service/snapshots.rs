@@ -55,8 +55,8 @@ impl<V: Volumes> ControllerService<V> {
         Ok(GetSnapshotResponse { snapshot: Some(snapshot.into_message()) })
     }
 
-    /// Handles ListSnapshots: returns one page of the snapshots that are cut and match the filters
-    /// of the request.
+    /// Handles ListSnapshots: returns one page of the snapshots that match the filters of the
+    /// request. Only snapshots that are ready or uploading are listed.
     pub(super) async fn handle_list_snapshots(
         &self,
         request: ListSnapshotsRequest,
@@ -117,13 +117,14 @@ impl<V: Volumes> ControllerService<V> {
     }
 }
 
-/// A validated CreateSnapshot request, with the state that its steps share.
+/// A validated CreateSnapshot request, with the data that the steps of the snapshot's creation
+/// share.
 struct SnapshotRequest<'a, V: Snapshots> {
     service: &'a ControllerService<V>,
     call: &'a Call,
     new: NewSnapshot<V::SnapshotParameters>,
     message: &'a CreateSnapshotRequest,
-    /// The volume to take the snapshot of. `prepare` looks it up.
+    /// The volume to take the snapshot of, or `None` before the method `prepare` has looked it up.
     source: Option<Volume>,
 }
 
@@ -174,8 +175,8 @@ impl<V: Snapshots> CreateRequest<Snapshot> for SnapshotRequest<'_, V> {
 /// driver's type for snapshot parameters.
 #[tonic::async_trait]
 pub(super) trait DynSnapshots<V: Volumes>: Send + Sync {
-    /// Parses the parameters of a CreateSnapshot request into the driver's type, and returns the
-    /// steps of the creation.
+    /// Parses the parameters of a CreateSnapshot request into the driver's type, and returns an
+    /// object whose methods run the steps of the snapshot's creation.
     fn read<'a>(
         &self,
         service: &'a ControllerService<V>,

@@ -2,7 +2,10 @@
 //!
 //! A [`NameRecord`] holds what the process knows about one name, and lasts from call to call. A
 //! [`CreationMachine`] runs one call: it returns a [`CreationAction`], and gets the result of that
-//! action as a [`CreationEvent`]. *Object* means the volume or snapshot.
+//! action as a [`CreationEvent`]. *Object* means the volume or snapshot, and a *lookup* reads the
+//! object from the backend. The *creating method* is the driver's method that creates, clones or
+//! restores the object. An error is *final* if its gRPC code is not one of the four transient
+//! codes; see [`is_final`].
 //!
 //! A call has up to three phases ([`CallPhase`]):
 //!
@@ -31,33 +34,40 @@ use tonic::{Code, Status};
 use super::error_codes::{is_final, is_refusal, to_transient};
 use super::objects::{ObjectState, failed_object_error};
 
-/// The time for which the service trusts that a remembered ID still belongs to its name. Some
-/// backends reuse IDs.
+/// The time for which the service trusts that a remembered volume or snapshot ID still belongs to
+/// the same name. The time is limited because some backends reuse IDs.
 pub(super) const ID_LIFETIME: Duration = Duration::from_secs(600);
-/// The minimum time for which the service waits for a new object to appear in lookups, even if the
-/// driver declares a shorter lag.
+/// The minimum time for which the service waits until the backend shows a newly created volume or
+/// snapshot. It applies even if the driver declares that its API shows changes sooner.
 const MIN_VISIBILITY_DELAY: Duration = Duration::from_secs(30);
-/// The time for which the service waits for an unfinished object that the driver cannot continue.
-/// The object is then replaced, and each replacement gets twice as long.
+/// The time for which the service waits for a half-created volume or snapshot that the driver
+/// cannot complete. The service then deletes the object and creates a new one, and the timeout
+/// doubles each time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Everything that this process remembers about the creation of one volume or snapshot name.
+/// Everything that this process remembers between gRPC calls about the creation of the volume or
+/// snapshot with one name.
 #[derive(Debug, Default)]
 pub(super) struct NameRecord {
-    /// The volume or snapshot that has this name, as far as the process knows.
+    /// The volume or snapshot that has the requested name, as far as this process knows.
     known_object: KnownObject,
-    /// The last request for which the driver was called to create a new object. `None` if there was
-    /// no such call, or if that call has left no object.
+    /// The hashes of the last request for which the service has called the driver to create this
+    /// volume or snapshot. `None` if there was no such driver call, or if that call has created
+    /// nothing.
     creator: Option<RequestFingerprint>,
-    /// A final error that is held back until the object that its request may have left is gone.
+    /// The error of a failed creation, if the service has not returned it yet. The service first
+    /// deletes any half-created volume or snapshot, because Kubernetes would assume that nothing
+    /// was created.
     deferred_error: Option<DeferredError>,
-    /// The number of earlier objects that had this name and no longer exist.
+    /// The number of earlier volumes or snapshots that had the same name and no longer exist.
     predecessors: u32,
-    /// The number of idempotency tokens of this name that can no longer create an object.
+    /// The number of idempotency tokens for this volume or snapshot name that can no longer be
+    /// used, for example because the backend has refused them.
     spent_tokens: u32,
 }
 
-/// The volume or snapshot that this process knows for a name, if it knows one.
+/// What this process knows about the volume or snapshot with a given name: whether it exists, and
+/// its ID.
 #[derive(Debug, Default)]
 enum KnownObject {
     /// The process knows of no volume or snapshot with this name.
@@ -67,109 +77,124 @@ enum KnownObject {
     Exists {
         id: String,
         stage: ObjectStage,
-        /// The time at which a lookup or a creation last returned the object.
+        /// The time at which the driver last returned this volume or snapshot.
         last_seen: Instant,
     },
-    /// The snapshot with this ID disappeared while a caller waited for it to become ready. It is
-    /// not taken again, because a new snapshot would have other data.
+    /// The snapshot with this ID disappeared from the backend after CreateSnapshot had returned it
+    /// as not yet ready. The service does not take the snapshot again, because a new snapshot would
+    /// have other data.
     Lost { id: String },
 }
 
 /// The stage that the creation of an existing volume or snapshot has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ObjectStage {
-    /// The driver has returned the ID of a new object, but no lookup has shown the object yet.
+    /// The driver has returned the ID of a new volume or snapshot, but the backend does not show
+    /// the object yet.
     Invisible,
-    /// The object exists, but has never been reported as complete.
+    /// The volume or snapshot exists, but the driver has never reported it as completely created.
     Incomplete,
-    /// The object is unfinished, and the driver creates a duplicate instead of continuing with it.
-    /// The service only waits for the object, and replaces it after `until`.
+    /// The volume or snapshot is half-created, and the driver has created a duplicate instead of
+    /// completing it. The service now waits for the backend to complete the object, and replaces
+    /// the object after the time `until`.
     Stalled { until: Instant },
-    /// The object is complete or may have been complete, so it may have data.
+    /// The volume or snapshot is completely created, or may have been so earlier. It may therefore
+    /// have user data.
     Complete,
-    /// A response has given the object's ID to a caller. `is_ready` says whether the object was
-    /// ready to use at that time.
+    /// A gRPC response has given the ID of the volume or snapshot to Kubernetes. `is_ready` says
+    /// whether the object was ready to use at that time.
     Returned { is_ready: bool },
 }
 
-/// A final error of a creation that the caller gets only after the cleanup has finished.
+/// The error of a failed creation, which the service returns only after it has deleted any
+/// half-created volume or snapshot.
 #[derive(Debug)]
 struct DeferredError {
-    /// The request that has caused the error.
+    /// The hashes of the create request that has failed.
     request: RequestFingerprint,
     error: Status,
-    /// Whether the next creation needs a new idempotency token.
+    /// Whether the next create request to the backend needs a new idempotency token, because the
+    /// backend may repeat its refusal for the old token.
     spends_token: bool,
 }
 
-/// Hashes of a create request, which tell a retry from another request for the same name.
+/// Hashes of a CreateVolume or CreateSnapshot request. They distinguish a retry from a different
+/// request with the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RequestFingerprint {
     /// The hash of the request's requisite topologies. 0 for a snapshot.
     pub(super) requisite_topology: u64,
-    /// The hash of the request's other fields, such as its size, parameters and secrets.
+    /// The hash of the create request's fields other than the requisite topologies, such as its
+    /// size, parameters and secrets.
     pub(super) other_fields: u64,
 }
 
-/// The inputs of the creation state machine that stay the same during one call.
+/// The inputs of the creation state machine that stay the same during one CreateVolume or
+/// CreateSnapshot call.
 pub(super) struct CallContext {
-    /// The word for the object in messages: `volume` or `snapshot`.
+    /// The word for the created object in error messages: `volume` or `snapshot`.
     pub(super) kind: &'static str,
-    /// Whether the object is a snapshot. A snapshot can fail after a caller has received its ID,
-    /// whereas a failed volume was never usable.
+    /// Whether the call creates a snapshot instead of a volume. A failed snapshot may already be
+    /// known to Kubernetes, whereas a failed volume was never usable.
     pub(super) is_snapshot: bool,
-    /// The longest time until a remote backend shows a change, or `None` if the storage is not
-    /// remote.
+    /// The longest delay until the storage API shows a change, or `None` if the driver has not
+    /// declared its storage as behind an API.
     pub(super) lag: Option<Duration>,
     pub(super) request: RequestFingerprint,
 }
 
-/// The next step that a CreateVolume or CreateSnapshot call has to run. A `String` is an object's
-/// ID.
+/// The next step that a CreateVolume or CreateSnapshot call has to run. Each `String` in a variant
+/// is the ID of a volume or snapshot.
 #[derive(Clone, Debug)]
 pub(super) enum CreationAction {
-    /// Call the driver to get the ID that belongs to the requested name.
+    /// Call the driver to get the ID that belongs to the requested volume or snapshot name.
     Search,
     /// Lock this ID until the call ends, and look up its volume or snapshot.
     Find(String),
-    /// Wait for the poll interval, and then look up this ID again.
+    /// Wait for the poll interval, and then look up the volume or snapshot with this ID again.
     Poll(String),
-    /// Check that the object can be created, and look up the volume or snapshot to copy from.
+    /// Check that the volume or snapshot can be created, and look up its data source.
     Prepare,
-    /// Call the driver to create the object. The driver gets the unfinished object if the last
-    /// lookup has shown one. `spent_tokens` selects the idempotency token.
+    /// Call the driver to create the volume or snapshot, or to complete a half-created one.
+    /// `spent_tokens` is the number of idempotency tokens that are used up, and so selects the next
+    /// token.
     Create { spent_tokens: u32 },
-    /// Compare the object with the request, and set its size and attributes.
+    /// Compare the volume or snapshot that has this ID with the request, and apply the requested
+    /// size and attributes.
     Finish(String, Provenance),
-    /// Delete the object with this ID, and then return the error to the caller.
+    /// Delete the volume or snapshot with this ID, and then end the gRPC call with this error.
     Delete(String, Status),
-    /// Look up a second object that the driver has created for the same name.
+    /// Look up the volume or snapshot with this ID, which is a duplicate: the driver has created
+    /// two objects for the same name.
     FindDuplicate(String),
-    /// Delete a second object that the driver has created for the same name.
+    /// Delete the volume or snapshot with this ID, which is a duplicate: the driver has created two
+    /// objects for the same name.
     DeleteDuplicate(String),
-    /// End the call, and return the volume or snapshot to the caller.
+    /// End the gRPC call successfully, with the volume or snapshot in the response.
     Return,
-    /// End the call, and return a failed snapshot as not ready. Kubernetes then has its ID, and can
-    /// delete it.
+    /// End the CreateSnapshot call successfully, and report the failed snapshot as not ready to
+    /// use. Kubernetes then has the snapshot's ID, and can delete the snapshot.
     ReturnNotReady,
-    /// End the call with this error.
+    /// End the gRPC call with this error.
     Fail(Status),
-    /// End the call with this error, and warn that the object with this ID may leak.
+    /// End the gRPC call with this error, and warn that the volume or snapshot with this ID may
+    /// leak.
     ReportLeak(String, Status),
 }
 
-/// The result of running a [`CreationAction`].
+/// The result of one step of a CreateVolume or CreateSnapshot call (a [`CreationAction`]), as input
+/// for the state machine.
 #[derive(Debug)]
 pub(super) enum CreationEvent<'a> {
     /// The driver has returned the ID for the requested name, or `None` if the name has no ID yet.
     Searched(Option<String>),
-    /// A lookup has returned the state of the object, or `None` if the object does not exist.
+    /// The driver has returned the state of the volume or snapshot, or `None` if it does not exist.
     Found(Option<Observation<'a>>),
-    /// The driver's creating method has returned an object with this ID and state.
+    /// The driver was called to create a volume or snapshot, and has returned this ID and state.
     Created(String, Observation<'a>),
-    /// An action without a result value has succeeded.
+    /// A step that returns no value, such as a deletion, has succeeded.
     Done,
-    /// The action has failed with this error.
+    /// The step that the state machine had requested has failed with this error.
     Error(Status),
 }
 
@@ -177,21 +202,24 @@ pub(super) enum CreationEvent<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation<'a> {
     pub(super) state: ObjectState<'a>,
-    /// Whether the backend is creating, deleting or otherwise changing the object.
+    /// Whether the backend is creating, deleting or otherwise changing the volume or snapshot.
     pub(super) is_busy: bool,
 }
 
-/// The known history of a complete volume or snapshot. It decides whether a create call may still
-/// change the object, and how strictly the object is compared with the request.
+/// The known history of an existing volume or snapshot: which request created it, and whether it
+/// may be in use. CreateVolume and CreateSnapshot use the history to decide whether they may still
+/// change the object, and whether to compare it with the request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Provenance {
-    /// Whether the driver's creating method has returned the object in this call.
+    /// Whether the driver has created the volume or snapshot during the current gRPC call.
     pub(super) is_new: bool,
-    /// Whether this call has proof that the object has no data.
+    /// Whether the volume or snapshot certainly has no user data, because the current gRPC call has
+    /// seen it missing or half-created.
     pub(super) is_unused: bool,
-    /// Whether an earlier call has returned the object to a caller.
+    /// Whether an earlier gRPC response has given the ID of the volume or snapshot to Kubernetes.
     pub(super) was_returned: bool,
-    /// The request for which this process has created the object, if it has created the object.
+    /// The hashes of the request for which this process has created the volume or snapshot, or
+    /// `None` if this process has not created it.
     pub(super) creator: Option<RequestFingerprint>,
 }
 
@@ -200,44 +228,50 @@ pub(super) struct CreationMachine<'a> {
     record: &'a mut NameRecord,
     context: CallContext,
     phase: CallPhase,
-    /// Whether the call has already searched for the name. The cleanup after an error searches
-    /// again.
+    /// Whether this gRPC call has already asked the driver for the ID of the requested name. The
+    /// flag is reset after a failed creation, so that the cleanup asks again.
     has_searched: bool,
-    /// The ID that the search for the name has returned, if any.
+    /// The ID that the driver has returned for the requested volume or snapshot name, if any.
     searched_id: Option<String>,
-    /// The IDs of the objects that cannot have data, and so may be deleted. A lookup in this call
-    /// has shown each object as missing or incomplete, and the call has held its lock since then.
+    /// The IDs of the volumes or snapshots that cannot have user data, and so may be deleted. The
+    /// current gRPC call has seen each of them missing or half-created, and has held its lock since
+    /// then.
     unused_ids: Vec<String>,
     /// Whether an earlier request with the current idempotency token may have succeeded.
     is_token_in_use: bool,
 }
 
-/// The phase of a create call, which decides what the result of a lookup means.
+/// The phase of a CreateVolume or CreateSnapshot call: before the driver creates the object, after
+/// the creation, or after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CallPhase {
     /// The call checks whether the volume or snapshot already exists.
     BeforeCreation,
-    /// The driver has created the object, and the call waits until the object is complete.
+    /// The driver has started to create the volume or snapshot, and the gRPC call waits until the
+    /// creation is complete.
     AfterCreation,
-    /// The creation has failed with a final error, and the call looks for an object to clean up.
+    /// The creation has failed with an error after which Kubernetes assumes that nothing exists.
+    /// The gRPC call now looks for a half-created volume or snapshot to delete.
     AfterError,
 }
 
 impl NameRecord {
-    /// Returns whether a caller has received the ready object, so that no retry is expected.
+    /// Returns whether a gRPC response has reported the volume or snapshot as ready to use, so that
+    /// no retry is expected.
     pub(super) fn is_done(&self) -> bool {
         self.stage() == Some(ObjectStage::Returned { is_ready: true })
     }
 
-    /// Records that a response with the object's ID is being sent to a caller that is still
-    /// waiting.
+    /// Remembers that a gRPC response is giving the ID of the volume or snapshot to Kubernetes.
+    /// `is_ready` says whether the response reports the object as ready to use.
     pub(super) fn mark_returned(&mut self, is_ready: bool) {
         if let KnownObject::Exists { stage, .. } = &mut self.known_object {
             *stage = ObjectStage::Returned { is_ready };
         }
     }
 
-    /// Returns the ID of the object with this name, even if that object is a lost snapshot.
+    /// Returns the volume or snapshot ID that is remembered for this name, even if the snapshot has
+    /// disappeared from the backend.
     pub(super) fn last_id(&self) -> Option<&str> {
         match &self.known_object {
             KnownObject::Exists { id, .. } | KnownObject::Lost { id } => Some(id),
@@ -245,15 +279,16 @@ impl NameRecord {
         }
     }
 
-    /// Creates a record that remembers only this ID.
+    /// Creates the remembered state of a volume or snapshot name that has this ID, for tests.
     #[cfg(test)]
     pub(super) fn with_id(id: &str) -> Self {
         Self { known_object: KnownObject::Lost { id: id.to_owned() }, ..Self::default() }
     }
 
-    /// Records that the object with this name no longer exists.
+    /// Forgets the volume or snapshot of this name, because it no longer exists.
     ///
-    /// The idempotency token counts as spent, because it would still return the old object.
+    /// The next creation uses a new idempotency token, because the backend would return the old
+    /// object for the old token.
     pub(super) fn forget(&mut self) {
         self.known_object = KnownObject::Absent;
         self.creator = None;
@@ -261,12 +296,13 @@ impl NameRecord {
         self.spent_tokens += 1;
     }
 
-    /// Records that the object with this name has this ID and stage.
+    /// Remembers the ID and the creation stage of the volume or snapshot with this name.
     fn remember(&mut self, id: &str, stage: ObjectStage, now: Instant) {
         self.known_object = KnownObject::Exists { id: id.to_owned(), stage, last_seen: now };
     }
 
-    /// Returns the ID of the object with this name, if the object is known to exist.
+    /// Returns the remembered ID of the volume or snapshot with this name, or `None` unless the
+    /// object is known to exist.
     fn id(&self) -> Option<String> {
         let KnownObject::Exists { id, .. } = &self.known_object else { return None };
         Some(id.clone())
@@ -277,18 +313,20 @@ impl NameRecord {
         Some(stage)
     }
 
-    /// Returns whether the driver last reported the object more than `age` ago. Returns false if no
-    /// object is known.
+    /// Returns whether the driver last reported the volume or snapshot more than `age` ago. Returns
+    /// false if no volume or snapshot is remembered.
     fn is_older_than(&self, age: Duration, now: Instant) -> bool {
         matches!(self.known_object, KnownObject::Exists { last_seen, .. } if now - last_seen > age)
     }
 
-    /// Returns whether this process has requested the object from the driver, or has found it.
+    /// Returns whether this process has called the driver to create the volume or snapshot, or has
+    /// found it in the backend.
     fn has_begun_creation(&self) -> bool {
         self.stage().is_some() || self.creator.is_some()
     }
 
-    /// Returns whether the object may have been complete at some time, and so may have data.
+    /// Returns whether the volume or snapshot may have been completely created at some time, and so
+    /// may have user data.
     fn was_complete(&self) -> bool {
         self.stage() == Some(ObjectStage::Complete) || self.was_returned()
     }
@@ -299,7 +337,8 @@ impl NameRecord {
 }
 
 impl<'a> CreationMachine<'a> {
-    /// Creates the state machine for one call, and returns it with the first action.
+    /// Creates the state machine for one CreateVolume or CreateSnapshot call, and returns it with
+    /// the first action. `record` is what earlier calls have learned about the requested name.
     pub(super) fn start(
         record: &'a mut NameRecord,
         context: CallContext,
@@ -367,10 +406,10 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Returns the action that looks for the object: `Find` for a remembered ID, and otherwise
-    /// `Search`.
+    /// Returns the action that looks for the volume or snapshot: by its ID if an ID is remembered,
+    /// and otherwise by its name.
     ///
-    /// A remembered ID comes first, because the search may use a stale list.
+    /// The ID is preferred, because a search by name may use a stale list.
     fn lookup_action(&self) -> CreationAction {
         match self.record.id() {
             Some(id) => CreationAction::Find(id),
@@ -378,7 +417,8 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Returns the next action after the driver has searched for the ID of the name.
+    /// Returns the next action after the driver has returned the ID for the requested name. `id` is
+    /// `None` if the name has no ID yet.
     fn on_searched(&mut self, id: Option<String>) -> CreationAction {
         if self.record.id().is_some() && self.record.id() != id {
             self.record.known_object = KnownObject::Absent;
@@ -391,7 +431,7 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Returns the next action after a lookup has found no object with this ID.
+    /// Returns the next action after the driver has found no volume or snapshot with this ID.
     fn on_missing(&mut self, id: String, now: Instant) -> CreationAction {
         let delay = self.context.lag.unwrap_or_default().max(MIN_VISIBILITY_DELAY);
         match self.record.stage() {
@@ -417,8 +457,8 @@ impl<'a> CreationMachine<'a> {
         if self.has_searched { self.on_absent() } else { CreationAction::Search }
     }
 
-    /// Returns the next action after neither the remembered ID nor the search for the name has led
-    /// to an object.
+    /// Returns the next action after the driver has found no volume or snapshot, neither by a
+    /// remembered ID nor by the requested name.
     fn on_absent(&mut self) -> CreationAction {
         if let Some(deferred) = &self.record.deferred_error {
             if deferred.spends_token {
@@ -436,7 +476,8 @@ impl<'a> CreationMachine<'a> {
         CreationAction::Prepare
     }
 
-    /// Updates the record after a lookup has found the object, and returns the next action.
+    /// Remembers that the driver has found the volume or snapshot with this ID, and returns the
+    /// next action.
     fn on_found(&mut self, id: String, object: Observation<'_>, now: Instant) -> CreationAction {
         // The backend may have given an old ID to another object, so a search must confirm the ID.
         if self.phase == CallPhase::BeforeCreation
@@ -464,7 +505,8 @@ impl<'a> CreationMachine<'a> {
         self.on_found_idle(id, object.state, stage)
     }
 
-    /// Returns the next action for an object that exists, and that the call no longer waits for.
+    /// Returns the next action for a volume or snapshot that exists, and that the backend is not
+    /// changing at the moment.
     fn on_found_idle(
         &mut self,
         id: String,
@@ -500,8 +542,8 @@ impl<'a> CreationMachine<'a> {
         self.still_unfinished_action(&id)
     }
 
-    /// Returns the next action for an object in a failed state. The object is deleted only if it
-    /// cannot have data.
+    /// Returns the next action for a volume or snapshot in an error state. The object is deleted
+    /// only if it cannot have user data.
     fn on_failed(&self, error: Status, id: String) -> CreationAction {
         if self.unused_ids.contains(&id) {
             CreationAction::Delete(id, error)
@@ -514,10 +556,11 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Returns the action that ends the call after a search or lookup has failed.
+    /// Returns the action that ends the gRPC call after the driver has failed to look up a name or
+    /// ID.
     ///
-    /// Most errors become transient. A final error would tell Kubernetes that no object exists,
-    /// which the service does not know.
+    /// Most error codes are changed to UNAVAILABLE. The original code would tell Kubernetes that no
+    /// volume or snapshot exists, but the service does not know that.
     fn on_lookup_error(&self, error: Status) -> CreationAction {
         use Code::*;
         if self.phase == CallPhase::AfterError
@@ -540,7 +583,8 @@ impl<'a> CreationMachine<'a> {
         CreationAction::Fail(error)
     }
 
-    /// Records that the driver is about to create the object, and returns the `Create` action.
+    /// Remembers for which request the driver is about to create the volume or snapshot, and
+    /// returns the `Create` action.
     fn on_prepared(&mut self) -> CreationAction {
         self.is_token_in_use = self.record.has_begun_creation();
         if self.record.id().is_none() || self.record.creator.is_none() {
@@ -549,7 +593,8 @@ impl<'a> CreationMachine<'a> {
         CreationAction::Create { spent_tokens: self.record.spent_tokens }
     }
 
-    /// Starts the cleanup after the driver's creating method has returned a final error.
+    /// Starts to look for a half-created volume or snapshot to delete, after the driver's creation
+    /// has failed with a non-transient error.
     fn on_final_create_error(&mut self, error: Status) -> CreationAction {
         // Some backends repeat a refusal for the same idempotency token.
         let spends_token = match error.code() {
@@ -560,8 +605,8 @@ impl<'a> CreationMachine<'a> {
         self.start_cleanup(error, spends_token)
     }
 
-    /// Updates the record after the driver's creating method has returned an object, and returns
-    /// the next action.
+    /// Remembers the volume or snapshot that the driver has just created, and returns the next
+    /// action.
     fn on_created(&mut self, id: String, object: Observation<'_>, now: Instant) -> CreationAction {
         let kind = self.context.kind;
         if id.is_empty() {
@@ -609,10 +654,11 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Chooses which of two objects for the same name to keep, and returns the action that looks up
-    /// the other object for deletion.
+    /// Handles two volumes or snapshots that the driver has created for the same name, with the IDs
+    /// `earlier` and `later`. Chooses one to keep, and returns the action that looks up the other
+    /// for deletion.
     ///
-    /// The service keeps the object that may have data, or else the object that will be ready
+    /// The service keeps the object that may have user data, or else the object that will be ready
     /// first.
     fn on_duplicate(
         &mut self,
@@ -633,8 +679,9 @@ impl<'a> CreationMachine<'a> {
         CreationAction::FindDuplicate(later)
     }
 
-    /// Returns the next action after the `Finish` step has returned a final error. The object is
-    /// deleted only if it cannot have data.
+    /// Returns the next action after a non-transient error in the last step of a creation, which
+    /// compares the volume or snapshot with the request and applies its size and attributes. The
+    /// object is deleted only if it cannot have user data.
     fn on_finish_error(&self, id: String, error: Status) -> CreationAction {
         if error.code() == Code::AlreadyExists {
             return self.on_mismatch(id, error);
@@ -652,8 +699,9 @@ impl<'a> CreationMachine<'a> {
         }
     }
 
-    /// Returns the next action for a complete object that does not fit the request. The object is
-    /// deleted only if it was created for this same request and cannot have data.
+    /// Returns the next action for an existing volume or snapshot that does not fit the request,
+    /// for example in its size. The object is deleted only if it was created for this same request
+    /// and cannot have user data.
     fn on_mismatch(&self, id: String, error: Status) -> CreationAction {
         if self.record.was_returned() {
             return CreationAction::Fail(error);
@@ -666,8 +714,9 @@ impl<'a> CreationMachine<'a> {
         CreationAction::ReportLeak(id, error)
     }
 
-    /// Holds back a final error, and returns the action that looks for an object that the failed
-    /// creation has left.
+    /// Saves the error of a failed creation for later, and returns the action that looks for a
+    /// half-created volume or snapshot to delete. `spends_token` says whether the next creation
+    /// needs a new idempotency token.
     fn start_cleanup(&mut self, error: Status, spends_token: bool) -> CreationAction {
         self.defer_error(error, spends_token);
         self.phase = CallPhase::AfterError;
@@ -676,25 +725,27 @@ impl<'a> CreationMachine<'a> {
         self.lookup_action()
     }
 
-    /// Stores a final error in the record, so that it can be returned after the cleanup.
+    /// Saves the error of a failed creation, to return it after any half-created volume or snapshot
+    /// is deleted. `spends_token` says whether the next creation needs a new idempotency token.
     fn defer_error(&mut self, error: Status, spends_token: bool) {
         self.record.deferred_error =
             Some(DeferredError { request: self.context.request, error, spends_token });
     }
 
-    /// Removes the deferred error from the record, and returns the error if this call has to report
-    /// it.
+    /// Removes the saved error of a failed creation, and returns the error if the current gRPC call
+    /// has to report it.
     ///
-    /// A later call reports the error only for remote storage, and only for the same request. On
-    /// other storage, a later call tries the creation again instead.
+    /// The call in which the creation failed always reports the error. A later call reports it only
+    /// if the request is the same and the storage is behind an API. Otherwise the later call tries
+    /// the creation again.
     fn take_deferred_error(&mut self) -> Option<Status> {
         let DeferredError { request, error, .. } = self.record.deferred_error.take()?;
         let is_remote_retry = self.is_remote() && request == self.context.request;
         if self.phase == CallPhase::AfterError || is_remote_retry { Some(error) } else { None }
     }
 
-    /// Records and returns the stage of an object that the driver has just reported. A complete
-    /// object never becomes incomplete again.
+    /// Remembers and returns the creation stage of a volume or snapshot that the driver has just
+    /// reported. The stage never goes back from complete to incomplete.
     fn update_stage(&mut self, id: &str, object: Observation<'_>, now: Instant) -> ObjectStage {
         let stage = match (self.record.stage(), object.state) {
             (Some(stage @ ObjectStage::Returned { .. }), _) => stage,
@@ -706,8 +757,9 @@ impl<'a> CreationMachine<'a> {
         stage
     }
 
-    /// Returns whether the driver's report means that the object has never been complete. A failed
-    /// snapshot does not count, because a snapshot can fail later.
+    /// Returns whether the reported state shows that the volume or snapshot has never been usable.
+    /// That is true for a half-created object and for a failed volume. It is false for a failed
+    /// snapshot, which may have been usable before it failed.
     fn is_unusable(&self, object: Observation<'_>) -> bool {
         match object.state {
             ObjectState::Created => false,
@@ -720,7 +772,8 @@ impl<'a> CreationMachine<'a> {
         self.context.lag.is_some()
     }
 
-    /// Returns the `Finish` action for a complete object, with the known history of that object.
+    /// Returns the action that compares a completely created volume or snapshot with the request,
+    /// and applies the requested size and attributes.
     fn finish_action(&self, id: String) -> CreationAction {
         let provenance = Provenance {
             is_new: self.phase == CallPhase::AfterCreation,

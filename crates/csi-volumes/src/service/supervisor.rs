@@ -2,8 +2,9 @@
 //!
 //! Each method of the driver runs with two timers:
 //!
-//! - After its timeout, the method is *cancelled* by dropping its future. A lookup always has a
-//!   timeout. A change has one only for remote storage.
+//! - After its timeout, the method is *cancelled* by dropping its future. A read-only method (a
+//!   *lookup*) always has a timeout. A method that changes something has a timeout only for storage
+//!   behind an API.
 //! - If the method still has not returned much later, it is *stuck*. A separate watchdog task
 //!   reports that in the log, the metrics and the plugin's readiness, until the method returns.
 //!
@@ -26,13 +27,14 @@ use crate::Call;
 
 /// The minimum time that a driver method runs before it is reported as stuck.
 const MIN_STUCK_TIMEOUT: Duration = Duration::from_secs(120);
-/// The minimum time that a lookup gets before it is cancelled. A lookup can start after the call's
-/// deadline, for example in the cleanup of a failed creation.
+/// The minimum time that a read-only driver method gets before it is cancelled. Such a method can
+/// start after the gRPC deadline, for example in the cleanup of a failed creation.
 const MIN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The component name under which stuck methods appear in the plugin's readiness.
+/// The name under which the plugin's readiness status lists driver methods that do not return.
 const READINESS_COMPONENT: &str = "controller calls";
 
-/// Runs the methods of a driver, cancels those that time out, and reports those that are stuck.
+/// Runs the methods of a driver, cancels a method that times out, and reports a method as stuck if
+/// it does not return for minutes.
 #[derive(Default)]
 pub(super) struct MethodSupervisor {
     /// The timeout for driver methods that change something, or `None` if they must never be
@@ -41,7 +43,8 @@ pub(super) struct MethodSupervisor {
     reports: Arc<SupervisorReports>,
 }
 
-/// The stuck and cancelled driver methods, as the plugin's metrics and readiness show them.
+/// The data about stuck and cancelled driver methods that the plugin shows in its metrics and its
+/// readiness status.
 #[derive(Default)]
 struct SupervisorReports {
     /// The handle for changing the plugin's readiness. It is set when the service is added to a
@@ -54,7 +57,8 @@ struct SupervisorReports {
 }
 
 impl MethodSupervisor {
-    /// Publishes stuck and cancelled methods in the metrics and the readiness of `plugin`.
+    /// Makes the metrics and the readiness status of `plugin` show the driver methods that are
+    /// stuck or were cancelled.
     pub(super) fn report_to(&self, plugin: &Plugin) {
         let reports = Arc::clone(&self.reports);
         reports.readiness.get_or_init(|| plugin.readiness());
@@ -73,7 +77,8 @@ impl MethodSupervisor {
         });
     }
 
-    /// Runs a driver method that changes nothing, and cancels it at the call's deadline.
+    /// Runs `work`, a read-only driver method, and cancels it at the deadline of the gRPC call.
+    /// `subject` is the volume or snapshot name or ID for messages.
     pub(super) async fn run_lookup<T>(
         &self,
         method: &str,
@@ -85,7 +90,9 @@ impl MethodSupervisor {
         self.run(method, subject, call, Some(timeout), work).await
     }
 
-    /// Runs a driver method that changes something. It is cancelled only if a time limit is set.
+    /// Runs `work`, a driver method that changes something. The method is cancelled only if the
+    /// driver has configured a time limit. `subject` is the volume or snapshot name or ID for
+    /// messages.
     pub(super) async fn run_change<T>(
         &self,
         method: &str,
@@ -96,8 +103,9 @@ impl MethodSupervisor {
         self.run(method, subject, call, self.time_limit, work).await
     }
 
-    /// Runs a driver method with a watchdog, and cancels the method after `timeout` if one is
-    /// given. `method` and `subject` describe the method in messages.
+    /// Runs `work`, a driver method, and reports it as stuck if it does not return for minutes.
+    /// Cancels the method after `timeout`, if one is given. Messages name the method as
+    /// `method(subject)`.
     async fn run<T>(
         &self,
         method: &str,
@@ -125,8 +133,9 @@ impl MethodSupervisor {
         }
     }
 
-    /// Returns a watchdog future that reports a driver method as stuck after the method has run too
-    /// long. Dropping the future withdraws the report.
+    /// Returns a watchdog future that reports a driver method as stuck after the method has run for
+    /// twice its time limit, and for at least two minutes. Dropping the future withdraws the
+    /// report.
     fn watch_for_stuck_method(
         &self,
         description: String,
@@ -155,13 +164,14 @@ struct StuckReport {
     reports: Arc<SupervisorReports>,
     /// The message that says which method is stuck, and for how long.
     text: String,
-    /// Whether the stuck method makes the plugin not ready, so that the driver is restarted.
-    /// Otherwise the plugin is only degraded.
+    /// Whether the stuck driver method makes the plugin not ready, so that the liveness probe
+    /// restarts the driver. If false, the plugin stays ready and only reports a fault.
     needs_restart: bool,
 }
 
 impl StuckReport {
-    /// Adds a method to the list of stuck methods, until the returned guard is dropped.
+    /// Adds the message `text` to the list of stuck driver methods, until the returned guard is
+    /// dropped. `needs_restart` says whether the plugin becomes not ready.
     fn report(reports: Arc<SupervisorReports>, text: String, needs_restart: bool) -> Self {
         let stuck = Self { reports, text, needs_restart };
         stuck.update(|stuck_methods| stuck_methods.push(stuck.text.clone()));
@@ -199,7 +209,8 @@ mod tests {
 
     use super::*;
 
-    /// This test runs only the watchdog, as if the method had blocked its thread.
+    /// Runs only the watchdog that reports stuck driver methods, and not the timer that cancels
+    /// them. This simulates a driver method that blocks its thread.
     #[tokio::test(start_paused = true)]
     async fn a_stuck_driver_method_makes_the_plugin_not_ready_only_if_it_has_a_time_limit() {
         let reason = "controller calls: attach_volume(a) has not returned for more than 2m";

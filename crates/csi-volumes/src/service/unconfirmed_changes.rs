@@ -2,7 +2,8 @@
 //!
 //! Each change starts with a [`ChangeGuard`]. If the outcome becomes known, the guard is confirmed
 //! and leaves no trace. If the guard is dropped instead, the change may still take effect. The next
-//! call for that volume or snapshot then waits for the backend's lag before its first lookup.
+//! call for that volume or snapshot then waits before it reads from the backend. The wait is the
+//! backend's *lag*: the longest delay until all reads (*lookups*) show a change.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -13,12 +14,14 @@ use tonic::Status;
 
 use crate::Call;
 
-/// The recent changes whose outcome is unknown, and that a lagging backend may not show yet.
+/// The recent changes of volumes and snapshots whose outcome is unknown, and that the storage API
+/// may not show yet.
 pub(super) struct UnconfirmedChanges {
-    /// The longest time until all lookups show a change.
+    /// The longest delay until all reads from the storage API show a change.
     lag: Duration,
-    /// The time of the first call that this process has served. Until then, another process may
-    /// have changed anything, for example the previous leader.
+    /// The time of the first gRPC call that this process has served. It counts as the time of an
+    /// unknown change to every volume, because another process, such as the previous leader, may
+    /// have made changes until then.
     first_call: OnceLock<Instant>,
     changes: Mutex<Vec<UnconfirmedChange>>,
 }
@@ -26,15 +29,18 @@ pub(super) struct UnconfirmedChanges {
 /// A change of a volume or snapshot whose outcome is unknown.
 struct UnconfirmedChange {
     name_or_id: String,
-    /// The time from which the backend's lag is counted.
+    /// The time at which the backend accepted the change, or else at which the request ended. The
+    /// delay until the storage API shows the change is counted from this time.
     time: Instant,
 }
 
-/// A guard for a change in progress. If it is dropped without [`confirm`](Self::confirm), for
-/// example in a panic, it records that the outcome of the change is unknown.
+/// A guard for a running change of a volume or snapshot. If the guard is dropped without
+/// [`confirm`](Self::confirm), for example in a panic, the service remembers that the outcome of
+/// the change is unknown.
 pub(super) struct ChangeGuard<'a> {
     unconfirmed: &'a UnconfirmedChanges,
-    /// The name or ID of the object that is being changed, or `None` after the confirmation.
+    /// The name or ID of the volume or snapshot that is being changed, or `None` once the outcome
+    /// of the change is known.
     name_or_id: Option<&'a str>,
     /// The time at which the backend accepted the change, or `None` if it has not done so yet.
     pub(super) accepted_at: Option<Instant>,
@@ -55,7 +61,8 @@ impl UnconfirmedChanges {
         drop(self.begin(name_or_id));
     }
 
-    /// Returns how much longer lookups of this name or ID may be stale.
+    /// Returns how much longer the storage API may show an outdated state for this volume or
+    /// snapshot, after a change with an unknown outcome.
     pub(super) fn remaining_lag(&self, name_or_id: &str) -> Duration {
         let changes = self.changes.lock();
         let last_change = changes
@@ -67,8 +74,8 @@ impl UnconfirmedChanges {
         self.lag.saturating_sub(last_change.unwrap_or(first_call).elapsed())
     }
 
-    /// Waits until lookups of this name or ID can be trusted. Fails with ABORTED if the deadline of
-    /// the call comes first.
+    /// Waits until the storage API must show the result of every earlier change to this volume or
+    /// snapshot. Fails with ABORTED if the gRPC deadline comes first.
     pub(super) async fn wait(&self, name_or_id: &str, call: &Call) -> Result<(), Status> {
         let remaining_lag = self.remaining_lag(name_or_id);
         if remaining_lag.is_zero() {
@@ -85,7 +92,8 @@ impl UnconfirmedChanges {
 }
 
 impl ChangeGuard<'_> {
-    /// Ends a change whose outcome is known, so that later lookups do not have to wait.
+    /// Marks the outcome of the change as known, so that later gRPC calls do not have to wait
+    /// before they read the volume or snapshot.
     pub(super) fn confirm(mut self) {
         self.name_or_id = None;
     }

@@ -14,8 +14,8 @@ use super::backend::SimulatedCloud;
 pub(crate) type Result<T> = std::result::Result<T, Status>;
 pub(crate) type Map = std::collections::HashMap<String, String>;
 
-/// The API client that the example's driver uses in this test. It sends requests to the simulated
-/// cloud.
+/// The API client that the example cloud driver uses in this test. It sends requests to the
+/// simulated cloud.
 pub(crate) struct Cloud {
     pub(crate) backend: SimulatedCloud,
     /// The zone for new volumes whose request has no topology.
@@ -23,8 +23,8 @@ pub(crate) struct Cloud {
 }
 
 impl Cloud {
-    /// Sends a request to the simulated cloud, and parses the response. The token `wrong` gets HTTP
-    /// 401.
+    /// Sends a request to the simulated cloud, and parses the response. If the secret `token` has
+    /// the value `wrong`, the result is HTTP 401.
     pub(crate) async fn send<T: serde::de::DeserializeOwned>(
         &self,
         method: Method,

@@ -3,8 +3,9 @@
 //! The cloud does not protect its data. It executes a harmful request, such as the deletion of an
 //! attached volume, and records a violated invariant.
 //!
-//! Each object is a list of versions with start times. A lagging read returns an older version, and
-//! a slow change adds a version that starts in the future.
+//! Each *object* (a volume or snapshot) is a list of versions with start times. A *server* is the
+//! machine of a node. A read with a *lag* (a delay until changes are visible) returns an older
+//! version, and a slow change adds a version that starts in the future.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ type Response = Result<Value, (u16, &'static str)>;
 
 /// The name of a zone that never has free space.
 pub(super) const FULL_ZONE: &str = "c";
-/// The error message for a creation in [`FULL_ZONE`].
+/// The error message with which the simulated cloud refuses to create a volume in [`FULL_ZONE`].
 pub(super) const ZONE_IS_FULL: &str = "zone c is full";
 
 /// The number of objects on one page of a list from the simulated cloud.
@@ -33,8 +34,8 @@ const PAGE_SIZE: usize = 50;
 /// The maximum number of volumes that can be attached to one server.
 const ATTACH_LIMIT: usize = 3;
 
-/// A handle to the simulated cloud. It also keeps the history of the run, and the first violated
-/// invariant.
+/// A handle to the simulated cloud. It also keeps the event log of the test run, and the first
+/// violated invariant.
 #[derive(Clone)]
 pub(crate) struct SimulatedCloud(Arc<CloudInner>);
 
@@ -44,12 +45,12 @@ struct CloudInner {
     start: Instant,
     rng: Mutex<Rng>,
     state: Mutex<CloudState>,
-    /// The log of all calls and requests so far, which is printed if the test fails.
+    /// The log of all gRPC calls and cloud API requests so far, which is printed if the test fails.
     history: Mutex<Vec<String>>,
     violation: Mutex<Option<Violation>>,
 }
 
-/// The objects of the simulated cloud, and what the test knows about their use.
+/// The volumes and snapshots of the simulated cloud, and what the test knows about their use.
 #[derive(Default)]
 struct CloudState {
     /// The versions of each volume and snapshot, by ID. Each version has the time at which it
@@ -58,20 +59,22 @@ struct CloudState {
     /// The first response for each idempotency token. A retry with that token gets the same
     /// response.
     tokens: BTreeMap<String, Response>,
-    /// The first idempotency token for each name. A restarted driver sends this token again.
+    /// The first idempotency token that the cloud has received for each volume or snapshot name. A
+    /// restarted driver sends this token again.
     first_tokens: BTreeMap<String, Value>,
-    /// The IDs of the objects that a PV or VolumeSnapshotContent refers to. They must not be
-    /// deleted.
+    /// The IDs of the volumes and snapshots that a PV or VolumeSnapshotContent refers to. They must
+    /// not be deleted.
     referenced: BTreeSet<String>,
-    /// The IDs that the service has reported as possible leaks.
+    /// The IDs of the volumes and snapshots that the Controller service has reported as possible
+    /// leaks in its error messages.
     reported: BTreeSet<String>,
     deleted_servers: BTreeSet<String>,
     /// The attachments that a running pod uses, each as a volume ID and a node.
     in_use: BTreeSet<(String, String)>,
     /// The time until which each server is locked by an attach or detach.
     locked_servers: BTreeMap<String, Instant>,
-    /// The attaches and detaches that arrived just after their volume got stuck, each as a volume
-    /// ID and a server.
+    /// The requests that the simulated cloud refused because their volume had just been locked for
+    /// maintenance, too recently for the driver to know. Each entry is a volume ID and a server.
     overtaken: BTreeSet<(String, String)>,
 }
 
@@ -86,8 +89,8 @@ pub(super) struct CloudObject {
     /// The servers that the volume is attached to.
     pub(super) servers: Vec<String>,
     created: f64,
-    /// Whether the object was created with the first idempotency token of its name, which survives
-    /// a restart of the driver.
+    /// Whether the volume or snapshot was created with the first idempotency token for its name.
+    /// Only that token stays the same after a restart of the driver.
     #[serde(skip)]
     pub(super) has_first_token: bool,
     zone: Value,
@@ -97,7 +100,8 @@ pub(super) struct CloudObject {
     volume: Value,
 }
 
-/// An invariant that a run has violated, with the last lines of the history before the violation.
+/// An invariant that a simulation run has violated, with the last lines of the event log before the
+/// violation.
 pub(super) struct Violation {
     pub(super) invariant: &'static str,
     pub(super) history: Vec<String>,
@@ -126,18 +130,18 @@ impl SimulatedCloud {
         longest.mul_f64(self.0.rng.lock().f64())
     }
 
-    /// Decides randomly whether a fault with this probability happens now. No fault happens after
-    /// the fault period.
+    /// Decides randomly whether a fault with this probability happens now. Faults happen only in
+    /// the first part of a simulation run.
     pub(super) fn fault_happens(&self, probability: f64) -> bool {
         self.0.rng.lock().f64() < probability && self.has_faults()
     }
 
-    /// Returns whether the run is still in the period in which faults happen.
+    /// Returns whether the simulation is still in its first part, in which faults are injected.
     pub(super) fn has_faults(&self) -> bool {
         self.0.start.elapsed() < self.plan().fault_period
     }
 
-    /// Appends a line to the history of the run, with the simulated time.
+    /// Appends a line to the event log of the simulation, with the simulated time.
     pub(super) fn log(&self, line: String) {
         self.0.history.lock().push(format!("{:8.2} {line}", self.0.start.elapsed().as_secs_f64()));
     }
@@ -167,7 +171,7 @@ impl SimulatedCloud {
         }
     }
 
-    /// Records whether a PV or VolumeSnapshotContent refers to the object with this ID.
+    /// Records whether a PV or VolumeSnapshotContent refers to the volume or snapshot with this ID.
     pub(super) fn set_referenced(&self, id: &str, is_referenced: bool) {
         let referenced = &mut self.0.state.lock().referenced;
         if is_referenced {
@@ -177,19 +181,22 @@ impl SimulatedCloud {
         }
     }
 
-    /// Records that the service has reported the object with this ID as a possible leak.
+    /// Records that the Controller service has reported the volume or snapshot with this ID as a
+    /// possible leak.
     pub(super) fn report_leak(&self, id: &str) {
         self.0.state.lock().reported.insert(id.into());
     }
 
-    /// Deletes a server. The volumes that were attached to the server still list it.
+    /// Deletes a server (a node's machine) in the simulated cloud. Its volumes are still shown as
+    /// attached to it.
     pub(super) fn delete_server(&self, server: &str) {
         self.log(format!("{server} is deleted"));
         self.0.state.lock().deleted_servers.insert(server.into());
     }
 
-    /// Changes an object without the driver, after any running change has ended. The object has
-    /// `status` for the duration `time`, and then its normal status again.
+    /// Applies `change` to a volume or snapshot directly in the simulated cloud, bypassing the
+    /// driver. The edit starts after any running change has ended. The object has `status` for the
+    /// duration `time`, and then its normal status again.
     pub(super) fn edit(
         &self,
         id: &str,
@@ -209,7 +216,8 @@ impl SimulatedCloud {
         ]);
     }
 
-    /// Deletes an object at once, as an operator would in the console of the cloud.
+    /// Deletes a volume or snapshot at once, as an administrator would in the web console of the
+    /// cloud.
     pub(super) fn delete_by_hand(&self, id: &str) {
         self.log(format!("an operator deletes {id}"));
         self.0.state.lock().items.get_mut(id).unwrap().push((Instant::now(), None));
@@ -222,8 +230,9 @@ impl SimulatedCloud {
             .any(|item| item.status == status)
     }
 
-    /// Returns whether a volume got `status` directly after an attach or detach on this server, and
-    /// still had that status at `since`. The driver then cannot see that its change has ended.
+    /// Returns whether some volume entered `status` within a second after its attach to or detach
+    /// from `server`, and still had that status at the time `since`. The driver then cannot see
+    /// that the attach or detach has ended.
     pub(super) fn got_stuck_right_after_change_on(
         &self,
         server: &str,
@@ -249,10 +258,10 @@ impl SimulatedCloud {
         })
     }
 
-    /// Returns whether a volume got stuck between the driver's lookup and its request for this
-    /// server, and was still stuck at `since`.
+    /// Returns whether the cloud refused an attach or detach on `server` because the volume had
+    /// just been locked for maintenance, and the volume was still locked at the time `since`.
     ///
-    /// The outcome of that request is unknown to the driver, because the cloud's 423 becomes
+    /// The driver does not know the outcome of that request, because the cloud's HTTP 423 becomes
     /// UNAVAILABLE.
     pub(super) fn got_stuck_before_request_on(&self, server: &str, since: Instant) -> bool {
         let state = self.0.state.lock();
@@ -261,20 +270,22 @@ impl SimulatedCloud {
         state.overtaken.iter().any(|(id, changed)| changed == server && is_stuck(id))
     }
 
-    /// Returns the version of an object that a lookup on the slowest replica shows now.
+    /// Returns a volume or snapshot as the most outdated replica of the simulated cloud's API shows
+    /// it now.
     pub(super) fn object_on_slowest_replica(&self, id: &str) -> Option<CloudObject> {
         self.0.state.lock().item(id, self.plan().lookup_lag)
     }
 
-    /// Returns the objects that will remain after all running changes, and that the service has not
-    /// reported as leaks.
+    /// Returns the volumes and snapshots that will remain after all running changes, except those
+    /// that the Controller service has reported as possible leaks.
     pub(super) fn unreported_objects(&self) -> Vec<CloudObject> {
         let state = self.0.state.lock();
         state.final_objects().filter(|item| !state.reported.contains(&item.id)).cloned().collect()
     }
 
-    /// Records a violation of `invariant` if an unreported object with this name exists, other than
-    /// the object with the ID `known`.
+    /// Records a violation of `invariant` if the cloud has a volume or snapshot called `name` whose
+    /// ID is not `known`. Objects that the Controller service has reported as possible leaks are
+    /// ignored.
     pub(super) fn check_no_other_object(
         &self,
         name: &str,
@@ -285,17 +296,19 @@ impl SimulatedCloud {
         self.check(!self.unreported_objects().iter().any(is_other), invariant);
     }
 
-    /// Returns the real state of an object at this moment, without any lag.
+    /// Returns the real state of a volume or snapshot at this moment, which the cloud's API may not
+    /// show yet.
     pub(super) fn current_object(&self, id: &str) -> Option<CloudObject> {
         self.0.state.lock().item(id, Duration::ZERO)
     }
 
-    /// Returns all objects as they will be after the cloud has finished its running changes.
+    /// Returns all volumes and snapshots as they will be after the cloud has finished its running
+    /// changes.
     pub(super) fn final_objects(&self) -> Vec<CloudObject> {
         self.0.state.lock().final_objects().cloned().collect()
     }
 
-    /// Executes one API request, and returns the response.
+    /// Executes one API request in the simulated cloud, and returns the response.
     pub(super) fn respond(&self, method: &Method, path: &str, data: &Value) -> Response {
         let state = &mut *self.0.state.lock();
         let plan = self.plan();
@@ -315,16 +328,16 @@ impl SimulatedCloud {
         }
     }
 
-    /// Returns the fraction of the full lag that one read has: 0 for the fastest replica, 1 for the
-    /// slowest, or a random value in between.
+    /// Chooses at random how outdated the result of one API read is, from 0 (up to date) to 1 (the
+    /// longest delay that the simulated cloud has).
     fn share_of_lag(&self) -> f64 {
         let mut rng = self.0.rng.lock();
         let between = rng.f64();
         rng.choice([0.0, 1.0, between]).unwrap()
     }
 
-    /// Creates a volume or snapshot, unless the idempotency token is known. A known token gets its
-    /// first response again.
+    /// Creates a volume or snapshot, unless the cloud has seen the request's idempotency token
+    /// before. In that case, returns the earlier response again.
     fn create_once(&self, state: &mut CloudState, kind: &str, data: &Value) -> Response {
         let token = if self.plan().has_tokens { data["token"].as_str() } else { None };
         if let Some(response) = token.and_then(|token| state.tokens.get(token)) {
@@ -387,7 +400,8 @@ impl SimulatedCloud {
         Ok(state.begin(item.clone(), "creating", time, Some(item)))
     }
 
-    /// Starts to delete, modify, resize, attach or detach an object, or refuses the request.
+    /// Starts to delete, modify, resize, attach or detach a volume or snapshot in the simulated
+    /// cloud, or refuses the request.
     fn change(
         &self,
         state: &mut CloudState,
@@ -470,19 +484,21 @@ impl SimulatedCloud {
 }
 
 impl CloudState {
-    /// Returns the version of an object that was current `lag` ago.
+    /// Returns a volume or snapshot as it was the duration `lag` ago, or `None` if it did not exist
+    /// then.
     fn item(&self, id: &str, lag: Duration) -> Option<CloudObject> {
         let now = Instant::now();
         self.items.get(id)?.iter().rfind(|(time, _)| *time + lag <= now)?.1.clone()
     }
 
-    /// Returns the last version of each object that is not deleted in the end.
+    /// Returns the volumes and snapshots that will exist after all running changes, each in its
+    /// last version.
     fn final_objects(&self) -> impl Iterator<Item = &CloudObject> {
         self.items.values().filter_map(|versions| versions.last()?.1.as_ref())
     }
 
-    /// Returns one page of the volumes or snapshots, as a replica with this fraction of the list
-    /// lag shows them.
+    /// Returns one page of the volumes or snapshots. `share_of_lag` says how outdated the list is,
+    /// from 0 (up to date) to 1 (the longest delay in `plan`).
     fn list(&self, kind: &str, query: &Value, plan: &FaultPlan, share_of_lag: f64) -> Value {
         // Only the first token survives a restart. Objects with a later token must therefore appear
         // within the lag that the driver has declared.
@@ -501,8 +517,8 @@ impl CloudState {
         json!({"items": items.chunks(PAGE_SIZE).nth(page - 1).unwrap_or_default(), "next": next})
     }
 
-    /// Starts a slow change: the object has `status` for the duration `time`, and then becomes
-    /// `end`. Returns the current version as JSON.
+    /// Starts a slow change of `item`: it has `status` for the duration `time`, and then becomes
+    /// `end`, or is deleted if `end` is `None`. Returns the current version as JSON.
     fn begin(
         &mut self,
         item: CloudObject,

@@ -10,7 +10,8 @@ use tonic::Code;
 
 use super::api::{Cloud, Map, Method, Result};
 
-/// A driver that does not declare its storage as remote, and checks nothing itself.
+/// A minimal driver for the simulated cloud. It does not call `ControllerService::remote`, and
+/// sends each request without checking the state of the volume first.
 pub(super) struct PlainDriver(Cloud);
 
 /// A volume or snapshot in a response of the simulated cloud.

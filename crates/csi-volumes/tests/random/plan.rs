@@ -1,4 +1,7 @@
 //! Chooses the behavior and the faults of the simulated cloud for one seed.
+//!
+//! A *lag* is the delay until the cloud's API shows a change. An *operator* is a human
+//! administrator.
 
 use std::time::Duration;
 
@@ -26,22 +29,24 @@ pub(super) struct FaultPlan {
     /// The longest time that an attach, detach, resize or deletion continues after its response.
     pub(super) change_time: Duration,
 
-    /// The longest time until a list shows a change.
+    /// The longest delay until a list from the cloud's API shows a change of a volume or snapshot.
     pub(super) list_lag: Duration,
-    /// The longest time until a lookup by ID shows a change.
+    /// The longest delay until reading one volume or snapshot by its ID shows a change.
     pub(super) lookup_lag: Duration,
-    /// Whether each read has its own lag, as with replicas, so that reads can go back in time.
+    /// Whether each read from the cloud's API is outdated by a random time, as with several
+    /// replicas. A read can then show an older state than the previous read.
     pub(super) has_replicas: bool,
     /// Whether the cloud validates the IOPS of a volume when it creates the volume.
     pub(super) takes_iops_at_creation: bool,
     /// Whether the cloud recognizes a retried creation by its idempotency token.
     pub(super) has_tokens: bool,
-    /// Whether the cloud repeats its refusal of a creation for each retry with the same idempotency
-    /// token.
+    /// Whether the cloud, after refusing a creation, returns the same error for each retry with the
+    /// same idempotency token.
     pub(super) remembers_refusals: bool,
     /// Whether a restored volume is in the zone of its snapshot, regardless of the request.
     pub(super) restores_in_source_zone: bool,
-    /// Whether the cloud refuses an attach or detach while another runs on the same server.
+    /// Whether the cloud refuses an attach or detach while another attach or detach runs on the
+    /// same server.
     pub(super) locks_servers: bool,
     /// Whether a restored volume gets the size of its snapshot, regardless of the request.
     pub(super) ignores_restore_size: bool,
@@ -60,26 +65,31 @@ pub(super) struct FaultPlan {
     pub(super) failure: f64,
     /// The probability that the cloud refuses a creation because of its quota.
     pub(super) quota: f64,
-    /// The probability that a call causes the driver to be killed and restarted.
+    /// The probability that the simulation kills and restarts the driver during or shortly after a
+    /// gRPC call.
     pub(super) restart: f64,
-    /// The probability that a PVC first requests a zone without free space.
+    /// The probability that the first CreateVolume for a PVC requests a zone without free space.
     pub(super) full_zone: f64,
-    /// The probability that a PVC or VolumeSnapshot first has a wrong secret.
+    /// The probability that the first create call for a PVC or VolumeSnapshot has wrong
+    /// credentials.
     pub(super) wrong_secret: f64,
     /// The probability that a volume is attached to a machine that is then deleted.
     pub(super) deleted_machine: f64,
-    /// The probability that a volume stays locked for a long time after a pod has used it.
+    /// The probability that the cloud locks a volume for maintenance for minutes, after a pod has
+    /// used the volume.
     pub(super) stuck_volume: f64,
-    /// The probability that an operator imports a volume, or causes another CreateVolume for a
-    /// volume in use.
+    /// The probability that an administrator interferes: by writing a PV by hand for the volume of
+    /// a pending PVC, or by causing another CreateVolume for a volume that has been used.
     pub(super) operator: f64,
 
-    /// Whether a second volume may exist for a name until CreateVolume succeeds.
+    /// Whether the test tolerates two volumes with the same name for as long as CreateVolume has
+    /// not succeeded.
     pub(super) allows_brief_duplicates: bool,
 }
 
 impl FaultPlan {
-    /// Generates a random plan. The same seed always gives the same plan.
+    /// Generates random settings for one simulation run. The same seed always gives the same
+    /// settings.
     pub(super) fn from_seed(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
         let list_lag = random_seconds(rng, [0.0, 0.0, 2.0, 8.0, 40.0]);
@@ -125,8 +135,8 @@ impl FaultPlan {
         if rng.u8(..6) == 0 { plan.responsive() } else { plan }
     }
 
-    /// Returns this plan with a cloud that attaches and detaches at once, so that any delay comes
-    /// from the service.
+    /// Returns a copy of these simulation settings in which the cloud attaches and detaches at
+    /// once. Any delay then comes from the Controller service.
     pub(super) fn responsive(&self) -> Self {
         Self {
             latency: Duration::from_millis(10),
@@ -141,8 +151,9 @@ impl FaultPlan {
         }
     }
 
-    /// Returns this plan without the faults that only a remote service can handle. It suits a
-    /// driver that declares no `Remote` and ignores `new.unfinished`.
+    /// Returns these simulation settings without the faults that the Controller service handles
+    /// only after `ControllerService::remote`, such as changes that hang. They suit a driver that
+    /// does not call that method and never completes a half-created volume.
     pub(super) fn without_remote_faults(self) -> Self {
         Self {
             change_time: Duration::ZERO,
@@ -160,14 +171,15 @@ impl FaultPlan {
         }
     }
 
-    /// Returns the lag that the driver declares to the service. With idempotency tokens, this lag
-    /// does not have to cover lists.
+    /// Returns the value that the driver passes to `Remote::lag`: the longest delay until the
+    /// cloud's API shows a change. If the cloud has idempotency tokens, the value covers only reads
+    /// by ID, and not lists.
     pub(super) fn declared_lag(&self) -> Duration {
         self.latency + if self.has_tokens { self.lookup_lag } else { self.list_lag }
     }
 
-    /// Returns the variants of this plan that have one fault, one special behavior or one PVC less.
-    /// They are used to shrink a failing run.
+    /// Returns copies of these simulation settings, each with one fault, one special cloud behavior
+    /// or one PVC removed. The test uses them to find a simpler run that still fails.
     pub(super) fn simpler_plans(&self) -> Vec<Self> {
         let changes: [fn(&mut Self); 22] = [
             |plan| plan.pvcs = (plan.pvcs - 1).max(1),

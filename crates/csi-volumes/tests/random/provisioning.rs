@@ -1,5 +1,5 @@
 //! Simulates the CreateVolume calls for one PVC, with a scheduler that chooses zones and an
-//! operator who interferes.
+//! *operator* (a human administrator) who interferes.
 
 use std::time::Duration;
 
@@ -13,17 +13,21 @@ use super::controller::ZONE;
 use super::sidecars::{LONGEST_CALL, Sidecars, is_final, reported_leak, rpc};
 use crate::{MIB, at_least, string_map};
 
-/// The invariant that a call succeeds only after the cloud has really made the change.
+/// The text of the invariant that a gRPC call succeeds only after the cloud has really made the
+/// change.
 pub(super) const SUCCESS_MEANS_DONE: &str = "a call succeeds only when the cloud has done its work";
-/// The invariant that no two volumes or snapshots have the same name.
+/// The text of the invariant that no two volumes or snapshots have the same name.
 pub(super) const ONE_FOR_EACH_NAME: &str = "one volume or snapshot for each name";
-/// The invariant that a final error leaves no unreported volume or snapshot.
+/// The text of the invariant that a create call with a non-transient error leaves no volume or
+/// snapshot behind, unless the error reports the leak.
 pub(super) const NO_LEAK: &str = "nothing leaks after a final error";
 
-/// The number of failed CreateVolume calls after which the user corrects the VolumeAttributesClass.
+/// The number of failed CreateVolume calls after which the simulated user removes the PVC's
+/// VolumeAttributesClass, which may be invalid.
 const FAILURES_BEFORE_CORRECTION: u32 = 8;
-/// The number of retries that CreateVolume may need after the faults have stopped. It allows for a
-/// deletion, a spent token, a creation and a resize, each of which can outlast its call.
+/// The number of retries that CreateVolume may need after the simulation has stopped injecting
+/// faults. Retries are needed to delete a failed volume, to replace a used idempotency token, and
+/// to wait for a slow creation and a slow resize.
 const MAX_RETRIES: u32 = 8;
 
 /// The simulated provisioning of one PVC.
@@ -38,8 +42,9 @@ pub(super) struct Provisioning {
 impl Provisioning {
     /// Retries CreateVolume until the PVC has a PV, and returns the volume ID in that PV.
     ///
-    /// After `max_failures` failures, the user deletes the PVC at the next final error. The result
-    /// is then `None`, unless an operator has imported the volume.
+    /// After `max_failures` failures, the simulated user deletes the PVC at the next non-transient
+    /// error. The result is then `None`, unless an administrator has written a PV for the volume by
+    /// hand.
     pub(super) async fn run(&mut self, max_failures: u32) -> Option<String> {
         let backend = self.sidecars.backend.clone();
         let name = self.message.name.clone();
@@ -150,8 +155,9 @@ impl Provisioning {
         sleep(LONGEST_CALL).await;
     }
 
-    /// Checks the invariants for an error of CreateVolume: a final error leaves no volume behind,
-    /// and a refusal belongs to the current request.
+    /// Checks two invariants for an error of CreateVolume. A non-transient error must leave no
+    /// volume behind. The error must also be caused by the current request, and not by an earlier
+    /// request with other values.
     fn check_error(&self, error: &Status) {
         let backend = &self.sidecars.backend;
         if is_final(error) {
@@ -178,7 +184,8 @@ impl Provisioning {
         backend.check(applies_to_request, "a refusal applies to its request");
     }
 
-    /// Changes the request or the cloud after an error, as the scheduler or an operator would.
+    /// Removes the cause of a CreateVolume error, as the scheduler or an administrator would:
+    /// chooses another zone, corrects the secret, or deletes a leaked volume.
     fn react_to(&mut self, error: &Status) {
         match error.code() {
             Code::Internal if let Some(id) = reported_leak(error) => {
@@ -195,8 +202,9 @@ impl Provisioning {
         }
     }
 
-    /// Simulates an operator who finds the volume of the pending PVC in the cloud's console, and
-    /// writes a PV for it. Returns the ID of that volume, if it is available.
+    /// Simulates an administrator who finds the volume of the pending PVC in the cloud's web
+    /// console, and writes a PV for it. Returns the volume ID, or `None` if the cloud has no usable
+    /// volume for the PVC.
     async fn import(&self) -> Option<String> {
         let backend = &self.sidecars.backend;
         sleep(LONGEST_CALL).await;

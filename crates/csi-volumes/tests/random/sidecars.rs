@@ -26,15 +26,16 @@ type Method<Q, R> =
         Request<Q>,
     ) -> Pin<Box<dyn Future<Output = Result<Response<R>, Status>> + Send + 'a>>;
 
-/// The longest time that a call may run in the driver. It covers the longest timeout of the
-/// sidecars, a change that hangs, and a cleanup.
+/// The longest time that a gRPC call may run in the driver. It is long enough for the longest
+/// timeout of the sidecars, plus a cloud request that hangs, plus the deletion of a half-created
+/// volume.
 pub(super) const LONGEST_CALL: Duration = Duration::from_secs(180);
 
 /// The status of a volume that the cloud keeps locked for a long time.
 pub(super) const STUCK_STATUS: &str = "maintenance";
 
-/// Builds an [`Rpc`] from the name of a `Controller` method and the final error codes that the
-/// method may return.
+/// Builds an [`Rpc`] from the name of a `Controller` method and the non-transient error codes that
+/// the method may return.
 macro_rules! rpc {
     ($method:ident $(, $code:ident)*) => {
         &super::sidecars::Rpc {
@@ -62,14 +63,16 @@ struct DriverProcess {
     calls: JoinSet<()>,
 }
 
-/// A gRPC method, with the final error codes that the CSI specification allows for it in this test.
+/// A gRPC method, with the non-transient error codes that the CSI specification allows for it in
+/// this test.
 pub(super) struct Rpc<Q, R> {
     pub(super) name: &'static str,
     pub(super) method: Method<Q, R>,
     pub(super) final_codes: &'static [Code],
 }
 
-/// Returns whether the sidecars take an error as final, and so assume that nothing was created.
+/// Returns whether the sidecars treat an error as final (not transient), and so assume that nothing
+/// was created.
 pub(super) fn is_final(error: &Status) -> bool {
     !matches!(error.code(), Code::Aborted | Code::Unavailable | Code::DeadlineExceeded)
 }
@@ -90,10 +93,11 @@ impl Sidecars {
         sleep((first * (1 << failures.min(11))).min(longest)).await;
     }
 
-    /// Sends one call to the driver, and checks the invariants for its duration and error code.
+    /// Sends one gRPC call to the driver, and checks that the call ends in time and returns an
+    /// allowed error code. After the sidecar's timeout, the call continues in the driver.
     ///
-    /// After a timeout, the call continues in the driver. `subject` is a name, an ID, or an ID and
-    /// a node separated by a space.
+    /// `subject` says what the call is about: a name, an ID, or a volume ID and a node separated by
+    /// a space.
     pub(super) async fn call<Q: Send + 'static, R: Debug + Send + 'static>(
         &self,
         rpc: &Rpc<Q, R>,
@@ -177,8 +181,8 @@ impl Sidecars {
         }));
     }
 
-    /// Kills the driver after a random delay, usually in the middle of a request. The next call
-    /// starts a new process.
+    /// Kills the driver after a random delay, usually in the middle of a cloud request. The next
+    /// gRPC call starts a new simulated process.
     pub(super) async fn kill(self) {
         let longest =
             if self.backend.fault_happens(0.7) { self.plan.latency * 4 } else { self.plan.timeout };

@@ -20,8 +20,8 @@ const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 /// succeeds.
 const UNLIMITED: u32 = u32::MAX;
 
-/// Runs all PVCs of the plan from creation to deletion. Then checks that all work has ended, and
-/// that no unreported object is left.
+/// Simulates all PVCs from their creation to their deletion. Then checks that every PVC was handled
+/// in time, and that no volume or snapshot is left, except reported leaks.
 pub(super) async fn run(sidecars: &Sidecars) {
     let backend = &sidecars.backend;
     let mut pvcs = JoinSet::new();
@@ -125,10 +125,11 @@ impl User {
         }
     }
 
-    /// Attaches the volume to a machine, deletes the machine, and retries the detach until it
-    /// succeeds.
+    /// Simulates a pod whose machine is deleted: attaches the volume to a new machine, deletes the
+    /// machine, and retries the detach until it succeeds.
     ///
-    /// The cloud lists the machine until an operator sees the error and removes the attachment.
+    /// The cloud keeps showing the volume as attached, so the detach first fails with NOT_FOUND. A
+    /// simulated administrator then removes the attachment by hand.
     async fn pod_on_deleted_machine(&self, id: &str, mode: Mode) {
         let backend = &self.sidecars.backend;
         let node = format!("spot-for-{id}");
@@ -276,12 +277,14 @@ impl User {
         self.check(self.final_object(&id).is_none(), SUCCESS_MEANS_DONE);
     }
 
-    /// Returns another user with its own random sequence, for work that runs concurrently.
+    /// Returns another simulated user with its own random number generator, for a task that runs
+    /// concurrently.
     fn fork(&mut self) -> Self {
         Self { sidecars: self.sidecars.clone(), rng: self.rng.fork() }
     }
 
-    /// Chooses at random after how many failed calls the user gives up and deletes the object.
+    /// Chooses at random after how many failed calls the simulated user gives up and deletes the
+    /// PVC, pod or VolumeSnapshot.
     fn choose_max_failures(&mut self) -> u32 {
         self.rng.choice([0, 2, UNLIMITED, UNLIMITED]).unwrap()
     }
@@ -291,8 +294,8 @@ impl User {
         sleep(Duration::from_secs(self.rng.choice([0, 0, 1, 20]).unwrap())).await;
     }
 
-    /// Returns the object with this ID as it will be after the cloud has finished its running
-    /// changes.
+    /// Returns the volume or snapshot with this ID as it will be after the cloud has finished its
+    /// running changes.
     fn final_object(&self, id: &str) -> Option<CloudObject> {
         self.sidecars.backend.final_objects().into_iter().find(|item| item.id == id)
     }

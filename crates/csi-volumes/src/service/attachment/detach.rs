@@ -1,7 +1,8 @@
 //! Handles ControllerUnpublishVolume. The parent module describes the locks.
 //!
-//! A detach normally waits until the volume is idle. But a volume can be stuck in an attach that
-//! only a detach ends, so a volume that stays busy for half of the call is detached anyway.
+//! A detach normally waits until the volume is *idle*, which means that the backend is not changing
+//! it. But a volume can be stuck in an attach that only a detach ends, so a volume that stays busy
+//! for half of the gRPC timeout is detached anyway.
 
 use csi_identity::proto::csi::v1::{
     ControllerUnpublishVolumeRequest, ControllerUnpublishVolumeResponse,
@@ -51,8 +52,8 @@ impl<V: Volumes> ControllerService<V> {
     /// Calls the driver to detach a volume from a node, and waits until the backend shows the
     /// result.
     ///
-    /// `has_no_nodes` says that the volume lists no node, so NOT_FOUND from the driver is a
-    /// success.
+    /// `has_no_nodes` means that the backend shows the volume as not attached to any node.
+    /// NOT_FOUND from the driver then counts as success.
     async fn detach_from(
         &self,
         volume: &Volume,
@@ -87,10 +88,12 @@ impl<V: Volumes> ControllerService<V> {
         Ok(())
     }
 
-    /// Waits until a volume is idle, and returns it. If the volume stays busy for half of the call,
-    /// this method detaches it without waiting further.
+    /// Waits until the backend has stopped changing a volume, and returns the volume, or `None` if
+    /// it does not exist.
     ///
-    /// Such a volume may be stuck in an attach that only a detach can end.
+    /// If the volume is still busy after half of the gRPC timeout, this method sends a detach from
+    /// `node` and then continues to wait. The volume may be stuck in an attach that only a detach
+    /// can end.
     async fn wait_or_detach_stuck(
         &self,
         id: &str,
@@ -119,8 +122,8 @@ impl<V: Volumes> ControllerService<V> {
         })
     }
 
-    /// Detaches a busy volume from a node that the volume lists, unless that detach is already
-    /// running.
+    /// Detaches a volume from `node` although the backend is still changing the volume. Does
+    /// nothing if the volume is not attached to `node`, or if this detach is already running.
     async fn detach_busy(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
         let AttachmentState { node_locks, last_changes, running_detaches, .. } =
             &self.attachment_state;
@@ -148,7 +151,7 @@ impl<V: Volumes> ControllerService<V> {
         Ok(())
     }
 
-    /// Returns whether a volume is finished and is attached to `node`.
+    /// Returns whether a volume is completely created and is attached to `node`.
     async fn is_attached_to(
         &self,
         volume: &Volume,
@@ -162,10 +165,11 @@ impl<V: Volumes> ControllerService<V> {
         Ok(nodes.iter().any(|listed| listed == node))
     }
 
-    /// Fails if a volume still lists `node` after the driver's detach has returned NOT_FOUND.
+    /// Fails if the backend still shows a volume as attached to `node`, although the driver's
+    /// `detach_volume` has returned `error`, a NOT_FOUND.
     ///
-    /// That error usually means that the volume is detached. But a backend can keep listing a
-    /// machine that was deleted.
+    /// NOT_FOUND usually means that the volume is already detached. But a backend can keep showing
+    /// an attachment to a machine that was deleted.
     async fn check_not_listed(
         &self,
         id: &str,

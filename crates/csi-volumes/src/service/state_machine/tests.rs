@@ -1,28 +1,46 @@
 //! Tests the creation state machine with a table of transitions.
 //!
-//! A row has a title and a list of steps of the form `EVENT > ACTION`. The event `call` starts a
-//! call, and `other-call` starts a call with another request. `wait SECONDS` lets time pass. A name
-//! in capitals stands for the steps of the constant with that name.
+//! A row has a title and a list of steps of the form `EVENT > ACTION`, which means that the state
+//! machine must respond to EVENT with ACTION. `a` and `b` are IDs, and `create N` creates with the
+//! idempotency token number N. The event `call` starts a call, and `other-call` starts a call with
+//! another request. `wait SECONDS` lets time pass. A name in capitals stands for the steps of the
+//! constant with that name.
 
 use super::*;
 
-/// The steps of a call that finds no object, and then calls the driver to create one.
+/// A test script for a call that finds no ID for the requested name, and then asks the driver to
+/// create the volume or snapshot.
+///
+/// Each step is `EVENT > EXPECTED_ACTION`. `create 0` uses the first idempotency token.
 const REQUESTED: &str = "call > search, no-id > prepare, done > create 0";
-/// The steps of a call in which the backend has accepted the creation of object `a`, which is still
-/// pending.
+/// A test script for a call in which the backend has accepted the creation of an object with the ID
+/// `a`, and is still creating it.
+///
+/// Each step is `EVENT > EXPECTED_ACTION`, or the name of another script to run first.
 const ACCEPTED: &str = "REQUESTED, created a pending > find a";
-/// The steps of a call that finds the unfinished object `a`, and calls the driver to continue with
-/// it.
+/// A test script for a call that finds a half-created object with the ID `a`, and asks the driver
+/// to complete it.
+///
+/// Each step is `EVENT > EXPECTED_ACTION`. `create 0` uses the first idempotency token.
 const RESUMED: &str = "call > search, id a > find a, unfinished > prepare, done > create 0";
-/// The steps of a call that finds the complete object `a`.
+/// A test script for a call that finds a completely created object with the ID `a`, and compares it
+/// with the request.
+///
+/// Each step is `EVENT > EXPECTED_ACTION`.
 const EXISTING: &str = "call > search, id a > find a, complete > finish a";
-/// The steps of a call whose creation is refused, and whose cleanup is then interrupted.
+/// A test script for a call in which the backend refuses the creation with RESOURCE_EXHAUSTED. The
+/// search for a half-created object then fails with ABORTED, so the call returns UNAVAILABLE.
+///
+/// Each step is `EVENT > EXPECTED_ACTION`, or the name of another script to run first.
 const REFUSED: &str = "REQUESTED, ResourceExhausted > search, Aborted > fail Unavailable";
-/// The steps of a call in which the driver creates the duplicate `b` instead of continuing with
-/// `a`.
+/// A test script for a call in which the driver creates a duplicate with the ID `b`, instead of
+/// completing the half-created object `a`.
+///
+/// Each step is `EVENT > EXPECTED_ACTION`, or the name of another script to run first.
 const STALLED: &str = "RESUMED, created b unfinished > find-duplicate b";
 
-/// The test cases for volumes on remote storage, each as a title and its steps.
+/// The state machine's test cases for volumes on storage behind an API. Each case has a title and a
+/// script of events with their expected actions.
 #[rustfmt::skip]
 const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a slow creation", "ACCEPTED, missing > poll a, pending > poll a, complete > finish a, done > return"),
@@ -68,7 +86,8 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("an old ID is confirmed", "EXISTING, Aborted > fail Aborted, wait 601, call > find a, failed > search, id a > find a, failed > leak a Internal"),
 ];
 
-/// The test cases for volumes on storage that is not remote, each as a title and its steps.
+/// The state machine's test cases for volumes on storage that is not behind an API. Each case has a
+/// title and a script of events with their expected actions.
 #[rustfmt::skip]
 const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a creation needs no second lookup", "REQUESTED, created a complete > finish a, done > return"),
@@ -90,7 +109,8 @@ const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a returned volume is not a duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
 ];
 
-/// The test cases for snapshots on remote storage, each as a title and its steps.
+/// The state machine's test cases for snapshots on storage behind an API. Each case has a title and
+/// a script of events with their expected actions.
 #[rustfmt::skip]
 const SNAPSHOTS: &[(&str, &str)] = &[
     ("it fails before it is cut", "ACCEPTED, pending > poll a, failed > delete a"),
@@ -113,8 +133,9 @@ fn the_creation_state_machine_returns_the_expected_action_for_each_event() {
     }
 }
 
-/// Feeds the events of one table row to the state machine, and asserts that each event leads to the
-/// expected action.
+/// Feeds the events of the test script `row` to the creation state machine, and asserts that each
+/// event leads to the expected action. `lag` is the delay until the storage API shows a change, or
+/// `None` for storage without an API.
 fn check_row(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
     let context = |other_fields| {
         let request = RequestFingerprint { requisite_topology: 0, other_fields };
@@ -141,8 +162,8 @@ fn check_row(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
     }
 }
 
-/// Splits a table row into its steps, and replaces each name of a constant with the steps of that
-/// constant.
+/// Splits a test script at its commas into steps. A step that names another script, such as
+/// `REQUESTED`, is replaced with the steps of that script.
 fn expand_steps(row: &str) -> Vec<&str> {
     let expand = |step| match step {
         "REQUESTED" => expand_steps(REQUESTED),
@@ -156,7 +177,8 @@ fn expand_steps(row: &str) -> Vec<&str> {
     row.split(", ").flat_map(expand).collect()
 }
 
-/// Parses the event of a table step, such as `missing`, `id a`, or the name of a gRPC code.
+/// Parses an event in a test script, such as `missing` (the object was not found), `id a` (the name
+/// has the ID `a`), or the name of a gRPC error code.
 fn parse_event(text: &str) -> CreationEvent<'static> {
     if let Some(code) = (1..=16).map(Code::from).find(|code| format!("{code:?}") == text) {
         return CreationEvent::Error(Status::new(code, text));
@@ -181,7 +203,7 @@ fn parse_observation(text: &str) -> Observation<'static> {
     Observation { state, is_busy: text == "pending" }
 }
 
-/// Formats an action in the notation of the table, such as `find a`.
+/// Formats an action as the test scripts write it, such as `find a` for a lookup of the ID `a`.
 fn describe_action(action: &CreationAction) -> String {
     match action {
         CreationAction::Search => "search".into(),
