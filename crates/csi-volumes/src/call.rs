@@ -193,7 +193,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn the_grpc_timeout_of_a_client_is_read_precisely_and_capped_at_two_minutes(nanos: u64, shift in 0..64) {
+        fn a_call_takes_its_timeout_from_the_grpc_timeout_header_up_to_two_minutes(nanos: u64, shift in 0..64) {
             let timeout = Duration::from_nanos(nanos >> shift);
             let mut request = tonic::Request::new(());
             request.set_timeout(timeout);

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_a_new_volume_is_rounded_up_or_rejected_if_out_of_range() {
+    fn a_requested_volume_size_is_rounded_up_or_rejected_if_it_exceeds_the_limits() {
         let kind = Kind::disk(["ext4"]).min_size(8192).max_size(1 << 40);
         for (required, limit, content, expected) in [
             (0, 0, 0, Ok(1 << 30)),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn grown_size_is_never_smaller_than_the_current_size() {
+    fn the_size_chosen_for_a_volume_expansion_is_never_below_the_current_size() {
         let kind = Kind::disk(["ext4"]).max_size(1 << 20);
         for (required, limit, expected) in [
             (0, 0, Ok(8192)),
@@ -323,7 +323,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_size_request_is_rejected_only_if_no_size_satisfies_all_limits(
+        fn a_volume_size_request_is_rejected_only_if_no_size_satisfies_all_limits(
             [required, limit, content, min, max, unit] in prop::array::uniform6(0..40_u64),
         ) {
             let kind = Kind::directory().min_size(min).max_size(max).size_unit(unit);

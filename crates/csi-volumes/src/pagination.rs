@@ -50,7 +50,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn pagination_returns_each_entry_once_even_if_earlier_entries_are_deleted(
+        fn pagination_returns_each_entry_once_even_if_entries_are_deleted_between_pages(
             ids in hash_set("(after:)?[a-cé:]{1,3}", 0..20),
             max in 0..5,
         ) {

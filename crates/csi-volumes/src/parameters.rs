@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_parameters_are_converted_to_the_field_types() {
+    fn storage_class_parameters_are_parsed_into_the_field_types_of_the_drivers_struct() {
         let disk = || Disk { pool: "1".into(), ..Disk::default() };
         for (text, expected) in [
             ("fsType=xfs csi.storage.k8s.io/pv/name=pv", disk()),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_parameters_are_rejected_with_a_message_that_names_the_key() {
+    fn invalid_storage_class_parameters_are_rejected_with_a_message_that_names_the_key() {
         for (text, expected) in [
             ("", r#"parameter "pool" is missing"#),
             (
@@ -335,7 +335,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn any_parameter_either_takes_effect_or_is_named_in_the_error(
+        fn a_random_storage_class_parameter_is_either_parsed_into_a_field_or_named_in_the_error(
             key in "thin|tier|server|maxIops|\\PC{0,8}",
             value in "true|fast|[0-9]{1,6}|\\PC{0,8}",
         ) {

@@ -27,7 +27,8 @@ async fn expand(server: &TestServer, size: i64) -> Result<ControllerExpandVolume
 }
 
 #[tokio::test]
-async fn the_service_advertises_and_serves_only_the_enabled_capabilities() {
+async fn the_controller_service_advertises_and_serves_only_the_capabilities_that_the_driver_enabled()
+ {
     let plain =
         |plugin: Plugin, driver| plugin.with(ControllerService::new(driver, Kind::directory()));
     let mut server = TestServer::start_with(plain).await;
@@ -61,7 +62,7 @@ async fn the_service_advertises_and_serves_only_the_enabled_capabilities() {
 }
 
 #[tokio::test]
-async fn expansion_grows_a_volume_and_never_shrinks_it() {
+async fn controller_expand_volume_grows_a_volume_and_never_shrinks_it() {
     let server = TestServer::start().await;
     assert_fails(expand(&server, MIB).await, Code::NotFound, "id-a");
     server.create(create_request("a")).await.unwrap();
@@ -73,7 +74,7 @@ async fn expansion_grows_a_volume_and_never_shrinks_it() {
 }
 
 #[tokio::test]
-async fn the_controller_omits_capabilities_that_the_node_service_lacks() {
+async fn the_controller_service_does_not_advertise_features_that_the_node_service_lacks() {
     struct EmptyNodeService;
     impl Node for EmptyNodeService {}
 
@@ -143,7 +144,7 @@ async fn list_snapshots_filters_by_snapshot_id_and_by_source_volume() {
 }
 
 #[tokio::test]
-async fn attaching_to_a_second_node_needs_a_multi_node_access_mode() {
+async fn attaching_a_volume_to_a_second_node_succeeds_only_with_a_multi_node_access_mode() {
     let server = TestServer::start().await;
     let attach = async |node: &str, mode| {
         let request = ControllerPublishVolumeRequest {

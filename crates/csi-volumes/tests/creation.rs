@@ -51,7 +51,7 @@ async fn repeating_create_volume_returns_the_same_volume_or_already_exists_if_th
 }
 
 #[tokio::test]
-async fn the_driver_gets_the_parsed_size_fs_type_parameters_and_topologies() {
+async fn create_volume_passes_the_parsed_size_fs_type_parameters_and_topologies_to_the_driver() {
     let server = TestServer::start().await;
     let zone = |name| Topology { segments: string_map("zone", name).into_iter().collect() };
     let requisite = vec![zone("a"), zone("b")];
@@ -71,7 +71,7 @@ async fn the_driver_gets_the_parsed_size_fs_type_parameters_and_topologies() {
 }
 
 #[tokio::test]
-async fn invalid_create_requests_are_rejected_before_the_driver_creates_anything() {
+async fn invalid_create_volume_requests_are_rejected_before_the_driver_creates_anything() {
     let server = TestServer::start().await;
     let single_node = |fs_type| capability(fs_type, Mode::SingleNodeWriter);
     let source = |volume_content_source| CreateVolumeRequest {
@@ -118,7 +118,7 @@ async fn invalid_create_requests_are_rejected_before_the_driver_creates_anything
 }
 
 #[tokio::test]
-async fn create_and_validate_accept_only_the_access_modes_that_the_volume_kind_allows() {
+async fn create_volume_and_validate_volume_capabilities_accept_only_supported_access_modes() {
     use Mode::*;
     let disk = || Kind::disk(["ext4"]);
     for (kind, fs_type, mode, is_allowed) in [
@@ -161,7 +161,8 @@ async fn create_and_validate_accept_only_the_access_modes_that_the_volume_kind_a
 }
 
 #[tokio::test]
-async fn a_clone_or_restore_reports_its_source_and_is_at_least_as_large() {
+async fn a_cloned_or_restored_volume_reports_its_content_source_and_is_not_smaller_than_the_source()
+{
     let server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
     server.snapshot("monday", "id-a").await.unwrap();
@@ -178,7 +179,8 @@ async fn a_clone_or_restore_reports_its_source_and_is_at_least_as_large() {
 }
 
 #[tokio::test]
-async fn an_unfinished_volume_is_hidden_from_other_calls_and_completed_by_a_retry() {
+async fn a_half_created_volume_cannot_be_listed_or_snapshotted_and_a_create_volume_retry_completes_it()
+ {
     for (fault, code) in [
         (CreationFault::FailsHalfway(Code::Unavailable), Code::Unavailable),
         (CreationFault::StaysUnfinished, Code::Aborted),
@@ -195,7 +197,7 @@ async fn an_unfinished_volume_is_hidden_from_other_calls_and_completed_by_a_retr
 }
 
 #[tokio::test]
-async fn a_failed_creation_returns_a_final_error_only_if_no_volume_is_left() {
+async fn a_failed_create_volume_returns_a_non_transient_error_only_if_no_volume_is_left_behind() {
     for (fault, cannot_delete, code, remaining_count) in [
         (CreationFault::FailsHalfway(Code::ResourceExhausted), false, Code::ResourceExhausted, 0),
         (CreationFault::FailsHalfway(Code::Internal), true, Code::Unavailable, 1),
@@ -210,7 +212,7 @@ async fn a_failed_creation_returns_a_final_error_only_if_no_volume_is_left() {
 }
 
 #[tokio::test]
-async fn create_volume_fails_if_the_new_id_differs_from_the_id_that_volume_id_returned() {
+async fn create_volume_fails_if_the_driver_announces_one_volume_id_but_creates_another() {
     let server = TestServer::start().await;
     server.driver.state().fault = Some(CreationFault::ReturnsOtherId);
     assert_fails(server.create(create_request("a")).await, Code::Internal, "its method volume_id");
@@ -247,7 +249,7 @@ async fn delete_volume_succeeds_for_a_missing_volume_and_deletes_a_damaged_volum
 }
 
 #[tokio::test]
-async fn a_volume_that_may_be_attached_is_not_deleted_after_a_failed_lookup() {
+async fn delete_volume_keeps_the_volume_if_the_driver_fails_to_report_whether_it_is_attached() {
     let server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
     server.driver.state().cannot_find = true;
@@ -256,7 +258,7 @@ async fn a_volume_that_may_be_attached_is_not_deleted_after_a_failed_lookup() {
 }
 
 #[tokio::test]
-async fn a_local_driver_creates_volumes_and_reports_capacity_only_for_its_own_node() {
+async fn a_node_local_driver_creates_volumes_and_reports_capacity_only_for_its_own_node() {
     let build = |plugin: Plugin, driver| {
         plugin
             .with(service_with_all_capabilities(driver))

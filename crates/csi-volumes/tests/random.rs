@@ -39,7 +39,7 @@ use self::plan::FaultPlan;
 use self::sidecars::{Sidecars, StartDriver};
 
 #[test]
-fn the_example_driver_keeps_all_invariants_on_a_cloud_with_random_faults() {
+fn the_example_cloud_driver_violates_no_invariant_in_a_simulation_with_random_faults() {
     check_all_seeds(FaultPlan::from_seed, |cloud, plan| {
         let remote = Remote::default().lag(plan.declared_lag());
         Arc::new(cloud.service(if plan.locks_servers {
@@ -51,7 +51,7 @@ fn the_example_driver_keeps_all_invariants_on_a_cloud_with_random_faults() {
 }
 
 #[test]
-fn a_driver_without_remote_settings_keeps_all_invariants_on_a_slow_cloud() {
+fn a_minimal_driver_violates_no_invariant_in_a_random_simulation_of_a_slow_cloud() {
     check_all_seeds(
         |seed| FaultPlan::from_seed(seed).without_remote_faults(),
         |cloud, _| Arc::new(plain_driver::service(cloud)),

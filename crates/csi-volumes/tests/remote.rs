@@ -10,7 +10,8 @@ use super::slow_driver::*;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_creation_that_takes_two_calls_gets_the_storage_class_parameters_in_both() {
+async fn a_create_volume_retry_that_completes_a_half_created_volume_gets_the_storage_class_parameters()
+ {
     let driver = SlowDriver::default();
     let mut message = request_in_pool("b");
     message.parameters.insert("steps".into(), "2".into());
@@ -39,7 +40,8 @@ async fn create_volume_returns_already_exists_if_the_existing_volume_is_in_anoth
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_remote_attach_returns_the_same_context_without_attaching_again() {
+async fn repeating_an_attach_on_cloud_storage_returns_the_same_publish_context_without_attaching_again()
+ {
     let driver = SlowDriver::with_volume();
     for _ in 0..2 {
         let context = attach(&driver.remote_service(), "fast/a", "node-1").await.unwrap();
@@ -56,7 +58,7 @@ async fn a_repeated_remote_attach_returns_the_same_context_without_attaching_aga
 }
 
 #[tokio::test(start_paused = true)]
-async fn attaches_of_one_volume_run_in_parallel_only_for_remote_storage() {
+async fn attaches_of_one_volume_to_two_nodes_run_in_parallel_only_for_storage_behind_an_api() {
     for (service, seconds) in
         [(SlowDriver::service as fn(&SlowDriver) -> _, 4), (SlowDriver::remote_service, 2)]
     {
@@ -72,7 +74,7 @@ async fn attaches_of_one_volume_run_in_parallel_only_for_remote_storage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_call_per_node_runs_attaches_to_the_same_node_one_after_another() {
+async fn the_one_call_per_node_option_runs_attaches_to_the_same_node_one_after_another() {
     let remote = Remote::default().lag(Duration::ZERO);
     for (remote, seconds) in [(remote.clone(), 2), (remote.one_call_per_node(), 4)] {
         let driver = SlowDriver::with_volume();
@@ -100,7 +102,7 @@ async fn a_volume_can_be_detached_while_a_snapshot_of_it_is_being_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_whose_upload_fails_is_not_taken_again() {
+async fn create_snapshot_reports_a_failed_upload_instead_of_taking_the_snapshot_again() {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     assert!(!snapshot_and_check_ready(&service).await.unwrap());
@@ -114,7 +116,7 @@ async fn a_snapshot_whose_upload_fails_is_not_taken_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lookup_that_hangs_is_cancelled_at_the_deadline_of_the_call() {
+async fn a_volume_lookup_that_hangs_in_the_driver_is_cancelled_at_the_grpc_deadline() {
     let driver = SlowDriver::with_volume();
     let service = driver.service();
     let start = Instant::now();
@@ -126,7 +128,8 @@ async fn a_lookup_that_hangs_is_cancelled_at_the_deadline_of_the_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_attach_is_cancelled_only_if_storage_is_remote_and_the_work_may_be_interrupted() {
+async fn a_slow_attach_is_cancelled_only_for_storage_behind_an_api_and_if_the_driver_allows_interruption()
+ {
     for (is_remote, is_uninterrupted, seconds) in
         [(false, false, 3600), (true, false, 60), (true, true, 3600)]
     {
@@ -141,7 +144,7 @@ async fn a_slow_attach_is_cancelled_only_if_storage_is_remote_and_the_work_may_b
 }
 
 #[tokio::test]
-async fn offline_expansion_fails_until_the_volume_is_detached() {
+async fn expanding_an_attached_volume_fails_if_the_driver_supports_only_offline_expansion() {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     let build = |plugin: Plugin, _| plugin.with(service).volume_expansion(VolumeExpansion::Offline);
@@ -207,7 +210,7 @@ async fn a_volume_that_the_backend_created_in_another_zone_is_returned_with_its_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_detach_from_a_deleted_machine_fails_only_while_the_volume_still_lists_the_machine() {
+async fn a_detach_from_a_deleted_node_fails_only_while_the_backend_still_shows_the_attachment() {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     attach(&service, "fast/a", "node-1").await.unwrap();
@@ -222,7 +225,7 @@ async fn a_detach_from_a_deleted_machine_fails_only_while_the_volume_still_lists
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_a_busy_volume_does_not_delay_other_attaches_on_the_same_node() {
+async fn an_attach_that_waits_for_a_busy_volume_does_not_delay_other_attaches_on_the_same_node() {
     let driver = SlowDriver::with_volume();
     driver.state().volumes.insert("b".into(), Volume::finished("b", 0).nodes([""; 0]).busy(true));
     let service =
@@ -239,7 +242,7 @@ async fn waiting_for_a_busy_volume_does_not_delay_other_attaches_on_the_same_nod
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_volume_that_is_stuck_in_attaching_is_detached_although_it_is_busy() {
+async fn controller_unpublish_volume_detaches_a_volume_whose_attach_never_ends() {
     let remote = Remote::default().lag(Duration::from_secs(1));
     for remote in [remote.clone(), remote.one_call_per_node()] {
         let driver = SlowDriver::with_volume();
@@ -259,7 +262,8 @@ async fn a_volume_that_is_stuck_in_attaching_is_detached_although_it_is_busy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_detach_is_sent_once_and_succeeds_only_when_the_volume_is_idle() {
+async fn retries_of_a_detach_that_is_still_running_return_aborted_and_send_no_second_backend_request()
+ {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     driver.state().attaches_slowly = true;
@@ -273,7 +277,8 @@ async fn a_slow_detach_is_sent_once_and_succeeds_only_when_the_volume_is_idle() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_lookup_after_a_detach_does_not_skip_the_next_attach() {
+async fn an_attach_after_a_detach_calls_the_driver_even_if_a_stale_read_shows_the_volume_as_attached()
+ {
     let driver = SlowDriver::with_volume();
     let service = driver.service().remote(Remote::default().lag(Duration::from_secs(5)));
     attach(&service, "fast/a", "node-1").await.unwrap();
@@ -286,7 +291,8 @@ async fn a_stale_lookup_after_a_detach_does_not_skip_the_next_attach() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_lookup_after_a_detach_that_outlasts_the_lag_does_not_skip_the_next_attach() {
+async fn an_attach_after_a_slow_detach_calls_the_driver_even_if_a_stale_read_shows_the_volume_as_attached()
+ {
     let driver = SlowDriver::with_volume();
     let service = driver.service().remote(Remote::default().lag(Duration::from_secs(2)));
     attach(&service, "fast/a", "node-1").await.unwrap();
@@ -301,7 +307,7 @@ async fn a_stale_lookup_after_a_detach_that_outlasts_the_lag_does_not_skip_the_n
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_lookup_after_a_creation_does_not_create_a_second_volume() {
+async fn repeating_create_volume_creates_no_duplicate_if_a_stale_read_misses_the_new_volume() {
     let driver = SlowDriver::default();
     driver.state().ids = Some(HashMap::new());
     let service = driver.service().remote(Remote::default().lag(Duration::from_secs(5)));

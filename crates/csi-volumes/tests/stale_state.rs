@@ -34,7 +34,8 @@ fn volume_ids(driver: &SlowDriver) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recreating_a_deleted_volume_does_not_return_another_volume_that_reuses_its_id() {
+async fn create_volume_with_the_name_of_a_deleted_volume_ignores_another_volume_that_reuses_the_old_id()
+ {
     for is_deleted_by_hand in [false, true] {
         let driver = SlowDriver::default();
         driver.state().ids = Some(HashMap::new());
@@ -53,7 +54,7 @@ async fn recreating_a_deleted_volume_does_not_return_another_volume_that_reuses_
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_volume_returns_a_failed_volume_that_has_recovered_instead_of_deleting_it() {
+async fn create_volume_keeps_and_returns_a_volume_that_has_recovered_from_an_error_state() {
     let driver = SlowDriver::default();
     let service = driver.remote_service();
     put_volume(&driver, Volume::pending("fast/a"));
@@ -86,7 +87,8 @@ async fn create_volume_with_another_size_neither_deletes_nor_grows_the_existing_
 }
 
 #[tokio::test(start_paused = true)]
-async fn delete_and_detach_of_a_finished_volume_fail_if_its_node_lookup_returns_not_found() {
+async fn deleting_or_detaching_a_usable_volume_fails_if_reading_its_attachments_returns_not_found()
+{
     let driver = SlowDriver::default();
     put_volume(&driver, Volume::finished("fast/a", 32 << 20));
     assert_fails(delete(&driver.service(), "fast/a").await, Code::NotFound, "no such server");
@@ -97,7 +99,8 @@ async fn delete_and_detach_of_a_finished_volume_fail_if_its_node_lookup_returns_
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_first_call_of_an_idle_process_waits_for_the_backend_lag() {
+async fn only_the_first_create_volume_after_startup_waits_for_the_storage_api_to_become_consistent()
+{
     let service =
         SlowDriver::default().service().remote(Remote::default().lag(Duration::from_secs(5)));
     for (name, seconds) in [("a", 5), ("b", 0)] {
@@ -109,7 +112,7 @@ async fn only_the_first_call_of_an_idle_process_waits_for_the_backend_lag() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unfinished_attach_blocks_other_attaches_on_its_node_only_for_a_limited_time() {
+async fn an_attach_that_never_ends_blocks_other_attaches_on_its_node_only_for_a_limited_time() {
     let driver = SlowDriver::with_volume();
     put_volume(&driver, Volume::finished("b", 0).nodes([""; 0]));
     driver.state().attaches_slowly = true;
@@ -123,7 +126,7 @@ async fn an_unfinished_attach_blocks_other_attaches_on_its_node_only_for_a_limit
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retried_attach_that_the_driver_refuses_succeeds_only_if_no_publish_context_is_needed() {
+async fn an_attach_retry_ignores_an_already_attached_error_only_if_no_publish_context_is_needed() {
     let refusal = || Status::failed_precondition("already attached");
     let driver = SlowDriver::with_volume();
     driver.state().attach_errors = vec![refusal(), refusal(), Status::unavailable("lost")];
@@ -149,7 +152,7 @@ async fn a_snapshot_that_disappears_during_its_upload_is_taken_again_only_after_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_returns_a_failed_snapshot_as_not_ready_if_the_first_call_timed_out() {
+async fn a_create_snapshot_retry_after_a_timeout_returns_a_failed_snapshot_as_not_ready_to_use() {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     driver.delay("snapshot", Duration::from_secs(20));
@@ -159,7 +162,7 @@ async fn a_retry_returns_a_failed_snapshot_as_not_ready_if_the_first_call_timed_
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unfinished_volume_that_the_driver_cannot_continue_is_replaced_after_five_minutes() {
+async fn a_half_created_volume_that_the_driver_cannot_complete_is_replaced_after_five_minutes() {
     let driver = SlowDriver::default();
     driver.state().ids = Some(HashMap::new());
     driver.state().starts_unfinished = true;
@@ -180,7 +183,8 @@ async fn an_unfinished_volume_that_the_driver_cannot_continue_is_replaced_after_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_volume_that_appears_shortly_after_a_refused_creation_is_deleted() {
+async fn create_volume_deletes_a_broken_volume_that_appears_shortly_after_the_backend_returned_an_error()
+ {
     let driver = SlowDriver::default();
     driver.state().creation_error = Some(Status::resource_exhausted("the zone is full"));
     let service = driver.service().remote(Remote::default().lag(Duration::from_secs(2)));
@@ -194,7 +198,7 @@ async fn a_failed_volume_that_appears_shortly_after_a_refused_creation_is_delete
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_volume_waits_for_a_pending_volume_even_if_the_driver_sets_busy_to_false() {
+async fn create_volume_waits_for_a_volume_in_creation_even_if_the_driver_reports_it_as_not_busy() {
     let driver = SlowDriver::default();
     put_volume(&driver, Volume::pending("fast/a").busy(false));
     assert_fails(
@@ -205,7 +209,8 @@ async fn create_volume_waits_for_a_pending_volume_even_if_the_driver_sets_busy_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_snapshot_returned_for_an_idempotency_token_is_reported_but_not_deleted() {
+async fn create_snapshot_keeps_an_existing_failed_snapshot_that_the_backend_returns_instead_of_a_new_one()
+ {
     let driver = SlowDriver::with_volume();
     driver.state().has_stale_lists = true;
     driver.state().snapshot = Some(Snapshot::failed("monday", "the bucket is full"));

@@ -199,12 +199,13 @@ mod tests {
     /// Checks the token against a fixed value, because the old and the new version of a driver must
     /// send the same idempotency token for a volume name during a rolling update.
     #[test]
-    fn the_first_idempotency_token_of_a_name_is_the_same_in_every_version() {
+    fn the_first_idempotency_token_for_a_volume_name_is_the_same_in_every_release() {
         assert_eq!(token(&NameRecords::default(), 0), "476b74cf-411e-4bf9-a3ca-5a155fd3a228");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_later_idempotency_token_stays_the_same_for_an_hour_but_changes_after_a_restart() {
+    async fn the_second_idempotency_token_for_a_volume_is_reused_in_retries_but_changes_after_a_restart()
+     {
         let names = NameRecords::default();
         let second = token(&names, 1);
         advance(Duration::from_secs(3600)).await;
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn expired_name_records_are_removed_so_memory_stays_bounded() {
+    async fn the_cache_of_volume_ids_by_name_drops_expired_entries_so_memory_stays_bounded() {
         let names = NameRecords::default();
         for number in 0..10_000 {
             store(&names, "volume", &number.to_string(), &format!("vol-{number}"));
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn releasing_an_id_clears_only_the_names_that_currently_have_this_id() {
+    fn removing_a_volume_id_from_the_name_to_id_cache_keeps_other_volumes_and_snapshots() {
         let names = NameRecords::default();
         store(&names, "volume", "replaced", "1");
         let cases = [
@@ -246,7 +247,7 @@ mod tests {
     /// Checks that forgetting an ID does not scan all remembered names. The test takes under a
     /// second, and would take minutes with such a scan.
     #[test]
-    fn storing_and_releasing_50000_names_stays_fast() {
+    fn adding_50000_volumes_to_the_name_to_id_cache_takes_less_than_15_seconds() {
         let names = NameRecords::default();
         let start = Instant::now();
         for number in 0..50_000 {

@@ -212,7 +212,8 @@ mod tests {
     /// Runs only the watchdog that reports stuck driver methods, and not the timer that cancels
     /// them. This simulates a driver method that blocks its thread.
     #[tokio::test(start_paused = true)]
-    async fn a_stuck_driver_method_makes_the_plugin_not_ready_only_if_it_has_a_time_limit() {
+    async fn a_driver_method_that_hangs_makes_the_plugin_not_ready_only_if_a_time_limit_is_configured()
+     {
         let reason = "controller calls: attach_volume(a) has not returned for more than 2m";
         let time_limit = Some(Duration::from_secs(60));
         for (time_limit, expected) in

@@ -120,7 +120,7 @@ const SNAPSHOTS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn the_creation_state_machine_returns_the_expected_action_for_each_event() {
+fn the_state_machine_for_creating_volumes_and_snapshots_follows_its_transition_table() {
     let remote = Some(Duration::from_secs(10));
     for (table, is_snapshot, lag) in [
         (REMOTE_VOLUMES, false, remote),
