@@ -9,15 +9,19 @@ use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 ///
 /// Each method returns `None` if the corresponding CSI call was not made, or has failed.
 pub trait RunningDriver: Debug {
-    /// Returns the driver name from GetPluginInfo.
+    /// Returns the driver name from GetPluginInfo, or `None` if that call was not made or has
+    /// failed.
     fn name(&self) -> Option<&str>;
-    /// Whether the Controller service declares this capability.
+    /// Whether the driver's Controller service declares this capability, or `None` if the
+    /// capabilities could not be read.
     fn controller(&self, rpc: ControllerRpc) -> Option<bool>;
-    /// Whether the Node service declares this capability.
+    /// Whether the driver's Node service declares this capability, or `None` if the capabilities
+    /// could not be read.
     fn node(&self, rpc: NodeRpc) -> Option<bool>;
-    /// Whether the driver declares VOLUME_ACCESSIBILITY_CONSTRAINTS.
+    /// Whether the driver declares VOLUME_ACCESSIBILITY_CONSTRAINTS (topology support), or `None`
+    /// if the plugin capabilities could not be read.
     fn topology(&self) -> Option<bool>;
-    /// Whether NodeGetInfo returns a topology.
+    /// Whether NodeGetInfo returns a topology, or `None` if that call was not made or has failed.
     fn node_has_topology(&self) -> Option<bool>;
 }
 
@@ -28,32 +32,38 @@ pub trait RunningDriver: Debug {
 pub struct Declared<'a>(pub Option<&'a dyn RunningDriver>);
 
 impl<'a> Declared<'a> {
-    /// Returns the driver name from GetPluginInfo.
+    /// Returns the driver name from GetPluginInfo, or `None` if there is no response from a running
+    /// driver.
     pub fn name(self) -> Option<&'a str> {
         self.0?.name()
     }
 
-    /// Whether the Controller service declares this capability.
+    /// Whether the driver's Controller service declares this capability, or `None` if there is no
+    /// response from a running driver.
     pub fn controller(self, rpc: ControllerRpc) -> Option<bool> {
         self.0?.controller(rpc)
     }
 
-    /// Whether the Node service declares this capability.
+    /// Whether the driver's Node service declares this capability, or `None` if there is no
+    /// response from a running driver.
     pub fn node(self, rpc: NodeRpc) -> Option<bool> {
         self.0?.node(rpc)
     }
 
-    /// Whether the driver declares VOLUME_ACCESSIBILITY_CONSTRAINTS.
+    /// Whether the driver declares VOLUME_ACCESSIBILITY_CONSTRAINTS (topology support), or `None`
+    /// if there is no response from a running driver.
     pub fn topology(self) -> Option<bool> {
         self.0?.topology()
     }
 
-    /// Whether NodeGetInfo returns a topology.
+    /// Whether NodeGetInfo returns a topology, or `None` if there is no response from a running
+    /// driver.
     pub fn node_has_topology(self) -> Option<bool> {
         self.0?.node_has_topology()
     }
 
-    /// Whether the Controller service or the Node service expands volumes.
+    /// Whether the driver's Controller service or Node service declares EXPAND_VOLUME. Returns
+    /// `None` if a missing response leaves that open.
     pub fn expansion(self) -> Option<bool> {
         match (self.controller(ControllerRpc::ExpandVolume), self.node(NodeRpc::ExpandVolume)) {
             (Some(true), _) | (_, Some(true)) => Some(true),

@@ -1,16 +1,20 @@
 //! Reads a container's command line as the kubelet and the sidecar read it.
+//!
+//! A value is *hidden* if it cannot be read from the manifests, for example because it comes from a
+//! ConfigMap or a Secret.
 
 use std::collections::BTreeMap;
 
 use crate::sidecars::Flag;
 use crate::sidecars::go::{self, Argument, Syntax, boolean};
 
-/// A placeholder for text that the manifests do not show, such as a value from a ConfigMap.
+/// A placeholder for text that cannot be read from the manifests, such as a value from a ConfigMap.
 ///
 /// The placeholder is the NUL character, which no real argument can contain.
 pub const HIDDEN: &str = "\0";
 
-/// The value of a flag or an environment variable.
+/// The value of a container's command-line flag or environment variable, as far as the manifests
+/// show it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting<'a> {
     /// The flag or variable is not set, or is empty.
@@ -32,8 +36,9 @@ pub struct Flags {
 }
 
 impl<'a> Setting<'a> {
-    /// Converts a value to a setting. An empty value is absent, and a value that contains
-    /// [`HIDDEN`] is hidden.
+    /// Classifies the value of a flag or environment variable. An empty value gives `Absent`. A
+    /// value that contains [`HIDDEN`], the placeholder for text that cannot be read from the
+    /// manifests, gives `Hidden`. Any other value gives `Given`.
     pub fn new(value: &'a str) -> Self {
         if value.is_empty() {
             Self::Absent
@@ -44,12 +49,14 @@ impl<'a> Setting<'a> {
         }
     }
 
-    /// Returns this setting, or `fallback` if this setting is absent.
+    /// Returns this value of a flag or environment variable, or `fallback` if the flag or variable
+    /// is not set.
     pub fn or(self, fallback: Self) -> Self {
         if self == Self::Absent { fallback } else { self }
     }
 
-    /// Returns the value, or `None` if the setting is absent or hidden.
+    /// Returns the value of the flag or environment variable, or `None` if it is not set or cannot
+    /// be read from the manifests.
     pub fn given(self) -> Option<&'a str> {
         match self {
             Self::Given(value) => Some(value),
@@ -59,15 +66,17 @@ impl<'a> Setting<'a> {
 }
 
 impl Flags {
-    /// Returns the flags of a container whose command line the manifests do not show.
+    /// Returns a value that stands for unknown flags. It is used for a container whose command line
+    /// cannot be read from the manifests.
     pub fn hidden() -> Self {
         Self { values: Vec::new(), is_hidden: true }
     }
 
-    /// Parses the arguments of a container.
+    /// Parses the command-line arguments of a container into flags.
     ///
-    /// All flags count as hidden if [`HIDDEN`] occurs where the name of a flag could be, because
-    /// the hidden text could set any flag.
+    /// An argument can contain [`HIDDEN`], the placeholder for text that cannot be read from the
+    /// manifests, such as a value from a ConfigMap. If that text could be the name of a flag, the
+    /// values of all flags count as unknown.
     pub fn parse(arguments: &[String], syntax: Syntax) -> Self {
         let (values, positional_words) = go::split(arguments, syntax);
         let has_hidden_flag = values.iter().any(|flag| flag.name.contains(HIDDEN));
@@ -86,7 +95,8 @@ impl Flags {
         self.is_hidden
     }
 
-    /// Returns the value of a flag. If the flag is repeated, its last value applies.
+    /// Returns the value of the command-line flag with this name. If the flag is repeated, its last
+    /// value applies.
     pub fn get(&self, name: &str) -> Setting<'_> {
         if self.is_hidden {
             return Setting::Hidden;
@@ -102,7 +112,7 @@ impl Flags {
             .map(|flag| flag.value.as_deref().unwrap_or("true"))
     }
 
-    /// Returns the name and value of each entry in `--feature-gates`.
+    /// Returns the name and value of each feature gate that the flag `--feature-gates` sets.
     pub fn gates(&self) -> impl Iterator<Item = (&str, &str)> {
         self.all("feature-gates")
             .flat_map(|gates| gates.split(','))
@@ -147,8 +157,9 @@ impl Flags {
 
 /// Replaces each `$(NAME)` in a text with the value of that variable, as the kubelet does.
 ///
-/// A reference to an undefined variable stays unchanged. If the container has `envFrom`, which may
-/// define the variable, the reference becomes [`HIDDEN`] instead.
+/// A reference to an undefined variable stays unchanged, unless the container has `envFrom`, which
+/// may define the variable. The reference then becomes [`HIDDEN`], the placeholder for an unknown
+/// value.
 pub fn expand(text: &str, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
     // The size is limited, because the values grow exponentially if each variable refers several
     // times to the previous variable.

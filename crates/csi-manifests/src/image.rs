@@ -30,7 +30,7 @@ impl<'a> Image<'a> {
         Self { repository, name, tag }
     }
 
-    /// Returns the sidecar version in the tag, or `None` if the tag is not a version.
+    /// Returns the sidecar version in the image tag, or `None` if the tag is not a version.
     ///
     /// An OpenShift image gives `None` too, because its tag is the version of OpenShift.
     pub fn version(&self) -> Option<Version> {
@@ -39,8 +39,9 @@ impl<'a> Image<'a> {
         if is_openshift { None } else { parse_version(self.tag) }
     }
 
-    /// Recognizes a sidecar whose image name has an added prefix or a platform suffix, such as
-    /// `mirrored-sig-storage-csi-resizer-arm64`.
+    /// Returns which CSI sidecar this image is, even if the image name has an added prefix or a
+    /// platform suffix, as in `mirrored-sig-storage-csi-resizer-arm64`. Returns `None` for other
+    /// images.
     pub fn renamed_job(&self) -> Option<Job> {
         let platforms =
             ["amd64", "arm", "aarch64", "ppc64", "s390x", "linux", "rhel", "ubi", "fips"];
@@ -53,8 +54,9 @@ impl<'a> Image<'a> {
         (0..words.len()).find_map(|start| job_named(&words[start..].join("-")))
     }
 
-    /// Whether the image name looks like a vendor's build, and not like an upstream image or its
-    /// mirror. The tag of a vendor's build may be the version of the vendor's product.
+    /// Whether the image name looks like a storage vendor's own build of a sidecar, and not like an
+    /// upstream image or its mirror. The tag of a vendor's build may be the version of the vendor's
+    /// product instead of the sidecar's version.
     pub fn has_vendor_name(&self) -> bool {
         let upstream_prefixes = ["csi-", "external-", "node-", "liveness"];
         let mirror_words = ["sig-storage", "k8s", "mirror", "google"];
@@ -62,7 +64,8 @@ impl<'a> Image<'a> {
             && !mirror_words.iter().any(|word| self.name.contains(word))
     }
 
-    /// Whether the image has the name and the tag of an upstream sidecar.
+    /// Whether the image has the name of an upstream (kubernetes-csi) sidecar, and a tag of
+    /// `v1.0.0` or later.
     pub fn is_upstream_release(&self) -> bool {
         job_named(self.name).is_some() && self.has_upstream_tag()
     }
@@ -74,8 +77,8 @@ impl<'a> Image<'a> {
             || (job_named(self.name).is_some() && self.tag.starts_with("0."))
     }
 
-    /// Whether the tag looks like an upstream release: `v1.0.0` or later. The tags of csi-identity
-    /// do not start with `v`.
+    /// Whether the image tag looks like a release of an upstream (kubernetes-csi) sidecar: `v1.0.0`
+    /// or later. The tags of csi-identity do not start with `v`.
     fn has_upstream_tag(&self) -> bool {
         self.tag.starts_with('v') && self.version() >= Some((1, 0, 0))
     }

@@ -10,7 +10,8 @@ use crate::objects::{entries, is_exported, name, namespace, text};
 /// Lookup tables for the Kubernetes objects in the manifests.
 #[derive(Debug, Default)]
 pub struct Index<'a> {
-    /// All objects of the input, including the objects that the filter of [`Self::new`] rejected.
+    /// All Kubernetes objects in the manifests, including the objects that are left out of the
+    /// index.
     pub all: &'a [Value],
     by_kind: HashMap<&'a str, Vec<&'a Value>>,
     by_name: HashMap<&'a str, Vec<&'a Value>>,
@@ -53,14 +54,16 @@ impl<'a> Index<'a> {
 
     /// Whether the objects of this kind were exported from a cluster, as by `kubectl get`.
     ///
-    /// An object that is missing from an export does not exist in the cluster.
+    /// In that case, the list is taken as complete: an object that is not in the input does not
+    /// exist in the cluster.
     pub fn has_exported(&self, kind: &str) -> bool {
         self.of_kind(kind).next().is_some_and(is_exported)
     }
 
     /// Returns the objects with this kind and name that may be in `wanted_namespace`.
     ///
-    /// The namespace `None` matches every object, and an object without a namespace always matches.
+    /// If `wanted_namespace` is `None`, any namespace matches. An object without a namespace always
+    /// matches.
     pub fn named(
         &self,
         kind: &str,
@@ -80,7 +83,8 @@ impl<'a> Index<'a> {
 
     /// Returns the role bindings that may apply to a service account with this name.
     ///
-    /// The result includes all bindings for users and groups, which can stand for service accounts.
+    /// The result includes all bindings for users and groups, because a user or group can include
+    /// the service account.
     pub fn bindings_for(&self, account: &str) -> impl Iterator<Item = &'a Value> {
         [account, ""]
             .into_iter()

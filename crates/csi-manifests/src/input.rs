@@ -18,24 +18,29 @@ pub struct Input {
     /// The objects in the order of the files. A later definition of an object replaces the earlier
     /// definition in place.
     pub objects: Vec<Value>,
-    /// The parts of the files that have no effect, such as repeated keys.
+    /// The places in the files where YAML is ignored or overwritten, such as the first value of a
+    /// repeated key.
     pub losses: Vec<Loss>,
-    /// The source of each object, at the same index as the object has in `objects`.
+    /// The position in the files of each Kubernetes object, in the same order as the field
+    /// `objects`.
     sources: Vec<ObjectSource>,
     documents: Vec<SourceDocument>,
     /// The index of each object in `objects`, by its `Kind/name` label and its namespace.
     object_indexes: HashMap<(String, Option<String>), usize>,
 }
 
-/// A part of the manifests that has no effect, such as the first value of a repeated YAML key.
+/// A place in the manifests where YAML is ignored or overwritten, such as the first value of a
+/// repeated key.
 #[derive(Clone, Debug)]
 pub struct Loss {
-    /// The name by which `verify --skip` accepts the finding, such as `Deployment/csi/replicas`.
+    /// The identifier that a user passes to `csi-identity verify --skip` to ignore this problem,
+    /// such as `Deployment/csi/replicas`.
     pub case: String,
     /// The description of the problem for the user.
     pub message: String,
     pub location: Location,
-    /// Whether the author may have overridden the earlier value or object on purpose.
+    /// Whether the problem is a repeated YAML key or object with which the author of the manifests
+    /// may have overridden the earlier definition on purpose.
     pub is_override: bool,
 }
 
@@ -53,13 +58,14 @@ struct SourceDocument {
 /// The position at which an object is written in the input.
 #[derive(Clone)]
 struct ObjectSource {
-    /// The index of the object's document in `Input::documents`.
+    /// The index of the YAML document that contains the Kubernetes object, in `Input::documents`.
     document_index: usize,
-    /// The index of the top-level YAML map that contains the object. The text of one document has
-    /// several top-level maps if the marker `...` separates them.
+    /// The index of the top-level YAML map that contains the Kubernetes object. It is usually 0,
+    /// but the text of one document has several top-level maps if YAML's end marker `...` separates
+    /// them.
     root_index: usize,
-    /// The path from the top-level map to the object: `["items", INDEX]` for an item of a List,
-    /// and empty otherwise.
+    /// The path from the top-level YAML map to the Kubernetes object: `["items", INDEX]` for an
+    /// item of a List, and empty otherwise.
     path: Vec<String>,
     location: Location,
 }
@@ -95,12 +101,12 @@ impl Input {
         Ok(())
     }
 
-    /// Returns a function that finds the file and line of a value inside one of the objects.
+    /// Returns a function that finds the file and line of a field in one of the Kubernetes objects.
     ///
-    /// The first argument of the function is a list of addresses: the address of an object,
-    /// followed by the addresses of more and more specific fields. The function locates the last
-    /// address that is really inside the object. The second argument says whether the snippet may
-    /// show the field's value.
+    /// The function's first argument is a list of pointers: first to the object, and then to more
+    /// and more deeply nested fields. The function locates the last pointer that really points into
+    /// the object. The second argument says whether the quoted YAML in the result may show the
+    /// field's value.
     pub fn locator(&self) -> impl FnMut(&[*const Value], bool) -> Option<Location> {
         let index_by_address: HashMap<_, usize> =
             self.objects.iter().map(ptr::from_ref).zip(0..).collect();
@@ -121,10 +127,11 @@ impl Input {
         }
     }
 
-    /// Adds the objects in the parsed `values` of a document, and records the document's losses.
+    /// Adds the Kubernetes objects in `values`, the parsed content of `document`. Also records the
+    /// YAML that has no effect, such as repeated keys.
     ///
-    /// The caller must append the document to `self.documents` next, because the sources of the
-    /// objects refer to that index.
+    /// Append the document to `self.documents` right after this call, because the stored positions
+    /// of the objects refer to that index.
     fn add_document(&mut self, document: &SourceDocument, values: Vec<Value>) {
         let document_index = self.documents.len();
         let roots = parse_outline(&document.text);
@@ -152,9 +159,11 @@ impl Input {
         }
     }
 
-    /// Adds an object, or replaces an earlier object with the same kind, name and namespace.
+    /// Adds a Kubernetes object, or replaces an earlier object with the same kind, name and
+    /// namespace.
     ///
-    /// An object without a kind is ignored, and so is a patch of an earlier workload.
+    /// An object without a kind is ignored. A workload is ignored too if it looks like a patch of
+    /// an earlier workload, because its containers lack images.
     fn add_object(&mut self, object: Value, source: ObjectSource) {
         let new_loss = |case, message, is_override| Loss {
             case,
@@ -200,10 +209,11 @@ impl Input {
         self.sources[index] = source;
     }
 
-    /// Records the repeated keys and the wrong indentation in a YAML node and all nodes below it.
+    /// Records a problem for each repeated key and each indentation with a special Unicode space,
+    /// in a YAML node and all nodes below it.
     ///
     /// `field` is the key of the node, or the key of the list that contains the node. `field` is
-    /// empty for the object itself.
+    /// empty for the top level of a Kubernetes object.
     fn record_losses_in_tree(
         &mut self,
         document: &SourceDocument,
@@ -225,8 +235,8 @@ impl Input {
         }
     }
 
-    /// Records the repeated keys and the wrong indentation among the direct children of a YAML
-    /// node.
+    /// Records a problem for each repeated key and each indentation with a special Unicode space,
+    /// among the direct children of a YAML node.
     fn record_losses_in_node(
         &mut self,
         document: &SourceDocument,
@@ -269,7 +279,8 @@ impl Input {
 }
 
 impl SourceDocument {
-    /// Returns the location of a YAML node of this document.
+    /// Returns the file and line of a YAML node in this document. `shows_value` says whether the
+    /// quoted YAML in the result may include the node's value.
     fn locate(&self, node: &OutlineNode<'_>, shows_value: bool) -> Location {
         Location {
             file: self.file.clone(),

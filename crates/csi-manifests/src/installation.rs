@@ -29,23 +29,25 @@ use crate::workload::{Container, Workload};
 /// are invalid. The `bool` says whether the arguments are the complete command line.
 pub type Parser = fn(&[String], bool) -> Result<(), String>;
 
-/// The objects, workloads and drivers in the manifests, which `verify` and `switch` inspect.
+/// The Kubernetes objects, workloads and CSI drivers in the manifests. The commands
+/// `csi-identity verify` and `csi-identity switch` inspect them.
 #[derive(Debug)]
 pub struct Installation<'a> {
     /// All Kubernetes objects in the manifests.
     pub objects: Index<'a>,
-    /// The parts of the manifests that have no effect, such as repeated YAML keys.
+    /// The places in the manifests where YAML is ignored or overwritten, such as the first value of
+    /// a repeated key.
     pub losses: &'a [Loss],
-    /// The function that validates the arguments of csi-identity containers, if the caller has set
-    /// this field.
+    /// The function that validates the command-line arguments of csi-identity containers, or `None`
+    /// to skip that validation.
     pub parser: Option<Parser>,
-    /// A cache of all locations at which a driver may create its socket. The first rule of `verify`
-    /// that needs these locations computes them.
+    /// A cache of all paths, on the host or in volumes, at which a driver may create its CSI
+    /// socket. The first check of `csi-identity verify` that needs the paths computes them.
     pub sockets: OnceCell<HashSet<Place>>,
     /// The workloads that have a CSI sidecar.
     pub workloads: Vec<Workload<'a>>,
-    /// The workloads that have no CSI sidecar. These workloads may still serve a driver's socket on
-    /// the host.
+    /// The workloads that have no CSI sidecar. One of them may still run a driver whose CSI socket
+    /// is on the host.
     pub other_workloads: Vec<Workload<'a>>,
     /// The name and capabilities of the running driver that the manifests are compared with.
     pub running: Declared<'a>,
@@ -55,8 +57,8 @@ pub struct Installation<'a> {
     /// The driver name of each workload that belongs to exactly one driver. The key is the address
     /// of the workload's object.
     driver_by_workload: HashMap<*const Value, &'a str>,
-    /// The indexes in `workloads` of each driver's workloads, by driver name. The key `None` has
-    /// the workloads whose driver is unknown.
+    /// The workloads of each driver, by driver name, as indexes into the field `workloads`. The key
+    /// `None` has the workloads whose driver is unknown.
     workloads_by_driver: HashMap<Option<&'a str>, Vec<usize>>,
 }
 
@@ -67,7 +69,8 @@ pub struct Driver<'a> {
     pub name: &'a str,
     /// The driver's CSIDriver object, if the manifests contain that object.
     pub object: Option<&'a Value>,
-    /// The capabilities that the driver declares. They are known only if this driver is running.
+    /// The capabilities that the driver declares over CSI. They are known only if a running
+    /// instance of this driver was queried.
     pub declared: Declared<'a>,
     installation: &'a Installation<'a>,
 }
@@ -123,10 +126,10 @@ impl<'a> Installation<'a> {
             || (self.objects.has("CSIDriver") && self.other_workloads.iter().any(registers_itself))
     }
 
-    /// Returns the workloads that are part of the drivers' deployment.
+    /// Returns the workloads that were probably installed together with a CSI driver.
     ///
-    /// The result omits the workloads without sidecars that were exported from a cluster, because
-    /// an export also contains unrelated software.
+    /// The result has all workloads with CSI sidecars. It has the other workloads too, unless they
+    /// come from `kubectl get`, whose output also contains unrelated software.
     pub fn own_workloads(&self) -> impl Iterator<Item = &Workload<'a>> {
         let without_sidecars =
             self.other_workloads.iter().filter(|workload| !is_exported(workload.object));
@@ -213,8 +216,8 @@ impl<'a> Driver<'a> {
         !modes.is_empty() && modes.iter().all(|mode| mode == "Ephemeral")
     }
 
-    /// Returns the containers that do a sidecar's job, such as provisioning, in the workloads that
-    /// are known to belong to this driver.
+    /// Returns the driver's containers that have the role `job`, such as the provisioner, each with
+    /// its workload. Workloads whose driver is unknown are not searched.
     pub fn doing(
         self,
         job: Job,
@@ -224,7 +227,7 @@ impl<'a> Driver<'a> {
         })
     }
 
-    /// Whether the driver has a container that does a sidecar's job, such as provisioning.
+    /// Whether the driver has a container with the role `job`, such as the provisioner.
     ///
     /// # Errors
     ///
@@ -248,10 +251,11 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// Returns the names of the drivers that the manifests deploy.
+/// Returns the names of the CSI drivers that the manifests deploy.
 ///
-/// Each CSIDriver object names a driver. The provisioner of a StorageClass and the running driver
-/// count if a workload mentions their name. If that gives no name, the running driver is used.
+/// The result has the name of each CSIDriver object. It also has the `provisioner` of each
+/// StorageClass, and the name that the `running` driver has returned, if a workload mentions that
+/// name. If there is still no name, the result is the name of the `running` driver.
 fn find_driver_names<'a>(
     objects: &'a [Value],
     workloads: &[Workload<'_>],
@@ -274,9 +278,10 @@ fn find_driver_names<'a>(
     names
 }
 
-/// Returns, for each workload, the names of the drivers to which the workload belongs.
+/// Returns, for each workload, the names of the CSI drivers to which the workload belongs.
 ///
-/// The overview of this module lists the rules.
+/// If there is only one driver, all workloads belong to it. Otherwise a workload belongs to the
+/// drivers whose names it mentions, or else to the driver of other workloads with the same image.
 fn drivers_of_each_workload<'a>(
     workloads: &[Workload<'_>],
     driver_names: &[&'a str],

@@ -10,7 +10,7 @@ pub struct Location {
     pub file: Option<String>,
     /// The line number in the file. The first line has the number 1.
     pub line: usize,
-    /// The Helm template that the object was rendered from.
+    /// The path of the Helm template that the Kubernetes object was rendered from, if it is known.
     pub template: Option<String>,
     /// A short quote of the YAML field at this location, such as `name: csi-attacher`.
     ///

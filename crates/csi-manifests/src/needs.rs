@@ -43,33 +43,35 @@ pub const LEASES: &str = "leases.coordination.k8s.io";
 
 /// How certain it is that a container makes an API request, ordered from `Never` to `Always`.
 ///
-/// The text in a variant is the condition for the request. Messages show the text after "if".
+/// The string in a variant is the condition under which the request is made. A message for the user
+/// prints the string after the word "if".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum When {
-    /// The container never makes the request.
+    /// The container never makes the Kubernetes API request.
     Never,
-    /// The container makes the request under this condition, which the manifests cannot show.
+    /// The container makes the Kubernetes API request only under the condition in this string. The
+    /// manifests cannot show whether the condition holds.
     Unknown(&'static str),
-    /// The container probably makes the request: the manifests turn the feature on, but cannot show
-    /// whether the driver uses the feature.
+    /// The container probably makes the Kubernetes API request: the manifests turn the feature on,
+    /// but cannot show whether the driver uses the feature. The string is the remaining condition.
     Likely(&'static str),
-    /// The container certainly makes the request.
+    /// The container certainly makes the Kubernetes API request.
     Always,
 }
 
 /// The impact of a missing RBAC permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
-    /// Operations on volumes or snapshots are stuck without the permission.
+    /// Operations on volumes or snapshots are stuck without the RBAC permission.
     Fails,
-    /// The container works without the permission, but logs errors, reacts late, or loses events or
-    /// a safeguard.
+    /// The container works without the RBAC permission, but logs errors, reacts late, cannot record
+    /// events, or skips a safety check.
     Degrades,
-    /// The permission is `list` and `watch` for a client-go informer, so the impact depends on the
-    /// missing verb.
+    /// The RBAC permission is `list` and `watch` for a client-go informer, so the impact depends on
+    /// which verb is missing.
     ///
-    /// Without `watch`, the informer lists the objects again after each error. Without `list`, the
-    /// informer starts only if `streams` is true.
+    /// Without `watch`, the informer still works by listing the objects again and again. Without
+    /// `list`, the informer starts only if it can get its initial list through a watch (`streams`).
     Informer {
         /// Whether the informer can receive its initial list through a watch request.
         streams: bool,
@@ -84,16 +86,16 @@ pub struct Need {
     pub verbs: &'static [&'static str],
     /// The objects that the permission must cover: the cluster, a namespace or one object.
     pub scope: Scope,
-    /// How certain it is that the container uses the permission.
+    /// How certain it is that the container uses the RBAC permission.
     pub when: When,
-    /// The impact if the permission is missing.
+    /// The impact if the RBAC permission is missing.
     pub harm: Harm,
 }
 
 /// Returns the RBAC permissions that a sidecar container needs.
 ///
-/// Returns `None` for a controller whose permissions are unknown, because the controller is too old
-/// or is a vendor's own software.
+/// Returns `None` if the permissions are unknown, because the container is a provisioner, attacher,
+/// resizer or snapshotter that is older than all known versions or is a vendor's own software.
 pub fn of(
     driver: Driver<'_>,
     workload: &Workload<'_>,
@@ -120,10 +122,12 @@ pub fn of(
     Some(collector.needs)
 }
 
-/// Returns the RBAC permissions that a csi-identity container needs in addition to [`of`].
+/// Returns the RBAC permissions that a csi-identity container needs for features that the manifests
+/// do not show. The function [`of`] returns the other permissions.
 ///
-/// These permissions serve features that the manifests do not show: classes that the user creates
-/// later, and the keys `publish_identity` and `startup_taint` of the configuration file.
+/// The features are VolumeAttributesClasses and group snapshots, whose classes the user may create
+/// later, and the settings `publish_identity` and `startup_taint` in the configuration file of
+/// csi-identity.
 pub fn beyond_manifests(
     sidecar: &Sidecar,
     publishes_identity: bool,
@@ -162,12 +166,14 @@ pub fn beyond_manifests(
 }
 
 impl When {
-    /// Combines two conditions that must both hold. The result is the less likely condition.
+    /// Combines the likelihoods of two conditions that must both hold. The result is the lower
+    /// likelihood.
     fn and(self, other: Self) -> Self {
         self.min(other)
     }
 
-    /// Combines two conditions of which one must hold. The result is the more likely condition.
+    /// Combines the likelihoods of two conditions of which at least one must hold. The result is
+    /// the higher likelihood.
     fn or(self, other: Self) -> Self {
         self.max(other)
     }
@@ -177,8 +183,8 @@ impl When {
         if condition { Self::Always } else { Self::Never }
     }
 
-    /// Converts the value of a flag or feature gate to a condition. `None` means that the manifests
-    /// do not show the value, and gives `Unknown`.
+    /// Converts the value of a Boolean flag or feature gate to `Always` or `Never`. `None` means
+    /// that the manifests do not show the value, and gives `Unknown`.
     fn from_setting(is_on: Option<bool>) -> Self {
         match is_on {
             Some(is_on) => Self::from_bool(is_on),
@@ -187,7 +193,8 @@ impl When {
     }
 }
 
-/// Collects the RBAC permissions of one container, and evaluates the conditions for them.
+/// Collects the RBAC permissions that one sidecar container needs, depending on its flags and on
+/// its driver.
 struct NeedCollector<'a> {
     driver: Driver<'a>,
     workload: &'a Workload<'a>,
@@ -205,12 +212,14 @@ struct SecretReference<'a> {
 }
 
 impl NeedCollector<'_> {
-    /// Adds a cluster-wide permission, unless `when` is `Never`.
+    /// Records that the container needs `verbs` on `resource` in the whole cluster. Does nothing if
+    /// `when` is `Never`. `harm` is the impact if this RBAC permission is missing.
     fn add(&mut self, when: When, harm: Harm, resource: &'static str, verbs: &'static [&str]) {
         self.add_in(Scope::Cluster, when, harm, resource, verbs);
     }
 
-    /// Adds a permission for the objects in `scope`, unless `when` is `Never`.
+    /// Records that the container needs `verbs` on `resource` for the objects in `scope`. Does
+    /// nothing if `when` is `Never`. `harm` is the impact if this RBAC permission is missing.
     fn add_in(
         &mut self,
         scope: Scope,
@@ -234,8 +243,8 @@ impl NeedCollector<'_> {
         When::from_setting(self.sidecar.flags.gate(gate, default))
     }
 
-    /// Whether a feature gate is on. The default of this upstream version applies if the gate is
-    /// not set.
+    /// Whether a feature gate of the sidecar is on. If the flags do not set the gate, its default
+    /// in this `version` of the upstream sidecar applies.
     fn gate_is_on_in(&self, version: Version, gate: &str) -> When {
         When::from_setting(self.sidecar.gate_in(version, gate))
     }
@@ -248,8 +257,8 @@ impl NeedCollector<'_> {
 
     /// Whether the driver attaches volumes with ControllerPublishVolume.
     ///
-    /// If the driver's capabilities are not known, `attachRequired: false` in the CSIDriver rules
-    /// attaching out.
+    /// If the driver's capabilities are not known, the result is `Never` if the CSIDriver has
+    /// `attachRequired: false`, and `Unknown` otherwise.
     fn driver_attaches(&self) -> When {
         let attach_required = When::from_bool(*self.driver.spec("attachRequired") != false);
         let has_capability = When::Unknown("the driver declares PUBLISH_UNPUBLISH_VOLUME");
@@ -269,8 +278,8 @@ impl NeedCollector<'_> {
         When::from_bool(driver_has_snapshotter || pod_has_snapshotter)
     }
 
-    /// Whether the provisioner uses topology: its feature gate is on, and the driver has a
-    /// topology.
+    /// Whether the provisioner uses topology: the feature gate `Topology` is on, and the driver
+    /// declares topology support.
     fn uses_topology(&self) -> When {
         let if_unknown =
             When::Likely("the driver declares a topology, because the feature gate Topology is on");
@@ -278,13 +287,15 @@ impl NeedCollector<'_> {
         When::from_setting(self.sidecar.uses_topology()).and(has_topology)
     }
 
-    /// Whether the controller manages the volumes of all nodes, and not only of its own node.
+    /// Whether the sidecar manages the volumes of all nodes, and not only the volumes of its own
+    /// node.
     fn serves_all_nodes(&self) -> When {
         When::from_setting(self.sidecar.is_per_node().map(|is_per_node| !is_per_node))
     }
 
-    /// Returns the namespace that a flag or variable selects, or the pod's namespace if the setting
-    /// is absent. Returns `None` if the manifests do not show the namespace.
+    /// Returns the namespace in `setting`, the value of a flag or environment variable. If that is
+    /// not set, returns the pod's namespace. Returns `None` if the manifests do not show the
+    /// namespace.
     fn selected_namespace(&self, setting: Setting<'_>) -> Option<String> {
         let pod_namespace = self.workload.namespace.map_or(Setting::Hidden, Setting::Given);
         let namespace = setting.or(pod_namespace).given()?;
@@ -305,9 +316,10 @@ impl NeedCollector<'_> {
         self.add_in(Scope::Namespace(namespace), elects_leader, Harm::Fails, LEASES, &["create"]);
     }
 
-    /// Adds the permission to read each Secret that a class of the driver names for one purpose.
+    /// Adds the RBAC permission to read each Secret that the driver's classes of the kind
+    /// `class_kind`, such as `StorageClass`, name for one `purpose`.
     ///
-    /// The purpose is part of the parameter's key, such as `provisioner` in
+    /// `purpose` is a part of the parameter's key, such as `provisioner` in
     /// `csi.storage.k8s.io/provisioner-secret-name`.
     fn add_class_secrets(&mut self, when: When, class_kind: &'static str, purpose: &str) {
         for class in self.driver.classes(class_kind) {
@@ -332,7 +344,8 @@ impl NeedCollector<'_> {
         }
     }
 
-    /// Adds the permission to read the Secrets that one controller passes to the driver.
+    /// Adds the RBAC permission to read the Secrets that the sidecar with the role `job`, such as
+    /// the provisioner, passes to the driver.
     fn add_secrets_for_job(&mut self, job: Job) {
         match job {
             // Upstream reads these Secrets in pkg/controller/controller.go getCredentials.
@@ -359,7 +372,7 @@ impl NeedCollector<'_> {
 
 impl<'a> SecretReference<'a> {
     /// Reads the parameters `csi.storage.k8s.io/{prefix}secret-name` and `...secret-namespace` of a
-    /// class. Returns `None` unless the class sets both parameters.
+    /// StorageClass or VolumeSnapshotClass. Returns `None` unless the class sets both parameters.
     fn from_class(class: &'a Value, prefix: &str) -> Option<Self> {
         let parameter =
             |part: &str| text(&class["parameters"][format!("{RESERVED}{prefix}secret-{part}")]);
@@ -372,8 +385,8 @@ impl<'a> SecretReference<'a> {
     }
 }
 
-/// Returns the value of a class parameter, or `None` if the value is a template such as
-/// `${pvc.namespace}`, which expands differently for each PVC.
+/// Returns the value of a StorageClass or VolumeSnapshotClass parameter, or `None` if the value is
+/// a template such as `${pvc.namespace}`, which expands differently for each PVC.
 fn unless_template(value: &str) -> Option<String> {
     if value.contains("${") { None } else { Some(value.to_owned()) }
 }

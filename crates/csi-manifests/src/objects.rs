@@ -45,7 +45,8 @@ pub fn split(file: &str) -> Vec<(usize, String)> {
 
 /// Splits a file that has several consecutive JSON objects, as `jq` prints them.
 ///
-/// The result has the same form as the result of [`split`]. Any other text gives `None`.
+/// Each entry of the result has the number of lines before an object, and the object's text.
+/// Returns `None` unless the file consists of at least two JSON objects.
 fn split_json_stream(file: &str) -> Option<Vec<(usize, String)>> {
     let file = file.trim_start_matches('\u{feff}');
     let mut stream = serde_json::Deserializer::from_str(file).into_iter::<IgnoredAny>();
@@ -168,7 +169,8 @@ fn misleading_character_hint(text: &str, error_line: usize) -> &'static str {
 
 /// Whether the text of a document is a CustomResourceDefinition (CRD).
 ///
-/// Callers do not parse CRDs, because CRDs are most of a large chart and nothing inspects them.
+/// This crate skips CRDs without parsing them, because they are most of the text in a large Helm
+/// chart, and no check needs them.
 pub fn is_crd(document: &str) -> bool {
     document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition")
 }
@@ -201,8 +203,8 @@ pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()
 
 /// Whether a document is an input file of kustomize, such as `kustomization.yaml`.
 ///
-/// The `kind` cannot show this, because the field is optional in a kustomization, and Flux has an
-/// object of the same kind.
+/// This function does not use the field `kind`, because that field is optional in a kustomization,
+/// and Flux also has a kind called `Kustomization`.
 fn is_kustomization(document: &Value) -> bool {
     if let Some(api_version) = document["apiVersion"].as_str() {
         return api_version.starts_with("kustomize.config.k8s.io/");

@@ -20,8 +20,8 @@ pub enum Place {
     /// The path is in an emptyDir volume. The fields are the volume's name and the path inside the
     /// volume.
     EmptyDir(String, PathBuf),
-    /// The location is unknown, for example because the path is in another kind of volume, or its
-    /// mount has a `subPathExpr`.
+    /// The storage behind the path is unknown, for example because its volume is neither a hostPath
+    /// nor an emptyDir, or because its mount has a `subPathExpr`.
     Unknown,
 }
 
@@ -32,7 +32,7 @@ pub struct Mount<'a> {
     pub spec: &'a Value,
     /// The normalized `mountPath` in the container.
     pub path: PathBuf,
-    /// The directory on the host or in a volume that is mounted at `path`.
+    /// The directory on the host or in a volume that is mounted into the container.
     pub source: Place,
 }
 
@@ -110,9 +110,10 @@ pub fn locate<'a>(workload: &Workload<'a>, container: &Container<'a>, path: &Pat
     }
 }
 
-/// Returns the location of the directory in which a registrar creates its registration socket.
+/// Returns the directory, on the host or in a volume, in which node-driver-registrar creates its
+/// socket for the kubelet.
 ///
-/// The location is unknown in a Windows pod, and if the manifests do not show the path.
+/// The result is `Unknown` for a Windows pod, and if the manifests do not show the path.
 pub fn registration_directory<'a>(
     workload: &Workload<'a>,
     container: &Container<'a>,
@@ -127,7 +128,9 @@ pub fn registration_directory<'a>(
 
 /// Returns the kubelet's root directory on the host, such as `/var/lib/kubelet`.
 ///
-/// The result is the parent of the directory `plugins_registry` that the pod's registrar uses.
+/// The result is the parent of the directory `plugins_registry` that the pod's
+/// node-driver-registrar uses. It is `None` if the pod has no registrar that uses a host directory
+/// of that name.
 pub fn kubelet_directory(workload: &Workload<'_>) -> Option<PathBuf> {
     let (container, registrar) = workload.doing(Job::Registrar).next()?;
     let Place::Host(path) = registration_directory(workload, container, registrar) else {

@@ -16,13 +16,13 @@ const UNRELATED_BUILT_IN_ROLES: [&str; 3] =
 /// The objects that an API request accesses: the whole cluster, a namespace, or one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// The request may access any object in the cluster.
+    /// The API request needs permission for the resource in the whole cluster.
     Cluster,
-    /// The request may access any object in this namespace. `None` means that the manifests do not
-    /// show the namespace.
+    /// The API request needs permission for the resource in this namespace. `None` means that the
+    /// manifests do not show the namespace.
     Namespace(Option<String>),
-    /// The request accesses the object with this namespace and name. `None` means that the
-    /// manifests do not show the namespace or the name.
+    /// The API request needs permission for only one object, with this namespace and name. `None`
+    /// means that the manifests do not show the namespace or the name.
     Object(Option<String>, Option<String>),
 }
 
@@ -31,7 +31,7 @@ pub enum Scope {
 pub enum Verdict {
     Allowed,
     Denied,
-    /// The manifests cannot show whether the request is allowed. The field has the reason.
+    /// The manifests cannot show whether RBAC allows the API request. The string is the reason.
     Unknown(String),
 }
 
@@ -41,10 +41,11 @@ pub struct Account<'a> {
     objects: &'a Index<'a>,
     /// The RoleBindings and ClusterRoleBindings that apply to the service account.
     pub bindings: Vec<&'a Value>,
-    /// Whether a ClusterRoleBinding is meant to give this service account a sidecar's permissions.
+    /// Whether the manifests have a ClusterRoleBinding that probably gives this service account the
+    /// permissions of a CSI sidecar.
     ///
-    /// Bindings for all users or all service accounts do not count, and bindings of unrelated roles
-    /// do not count either.
+    /// Bindings for all users or all service accounts do not count. Bindings of roles with another
+    /// purpose, such as admitting privileged pods, do not count either.
     pub is_bound_in_cluster: bool,
 }
 
@@ -93,7 +94,8 @@ impl<'a> Account<'a> {
         verdict
     }
 
-    /// Returns the bound role to which the user should add a permission that a container lacks.
+    /// Returns the role, among those bound to the service account, to which the user should add a
+    /// permission that a container lacks.
     ///
     /// The preferences are, in this order: a Role before a ClusterRole, a role that is named after
     /// the container, and the role with the most rules.
@@ -111,7 +113,7 @@ impl<'a> Account<'a> {
             })
     }
 
-    /// Returns the account's bindings that can grant access to the objects in `scope`.
+    /// Returns the service account's role bindings that can grant access to the objects in `scope`.
     fn bindings_in_scope(&self, scope: &Scope) -> impl Iterator<Item = &'a Value> {
         self.bindings.iter().copied().filter(move |binding| {
             if binding["kind"] == "ClusterRoleBinding" {
@@ -174,11 +176,13 @@ impl<'a> Account<'a> {
         verdict
     }
 
-    /// Decides on a request for a binding whose role is not in the manifests.
+    /// Decides whether a binding allows `verb` on `resource` if the binding's role is not in the
+    /// manifests.
     ///
-    /// The role may exist in the cluster, so the verdict is usually `Unknown`. A role that is not
-    /// built in is taken not to exist, and gives `Denied`, in two cases: the input is an export of
-    /// the cluster's roles, or the input has the permission in a role to which no binding refers.
+    /// The verdict is usually `Unknown`, because the role may exist in the cluster. It is `Denied`
+    /// if the role is not built into Kubernetes and probably does not exist. That is assumed if the
+    /// input is a `kubectl get` output of the cluster's roles, or if an unbound role in the input
+    /// has the permission, which suggests a misspelled role name.
     fn verdict_of_missing_role(&self, binding: &Value, verb: &str, resource: &str) -> Verdict {
         let role_kind = text(&binding["roleRef"]["kind"]);
         let role_name = text(&binding["roleRef"]["name"]);
@@ -239,8 +243,9 @@ fn is_unrelated_cluster_role(objects: &Index<'_>, role_name: &str) -> bool {
         || objects.named("ClusterRole", role_name, None).any(only_admits_pods)
 }
 
-/// Whether the subject of a binding is one account, or the group of one namespace's service
-/// accounts (`system:serviceaccounts:NAMESPACE`). Wider groups are not specific.
+/// Whether the subject of a role binding is one user or service account, or the group of one
+/// namespace's service accounts (`system:serviceaccounts:NAMESPACE`). Returns false for wider
+/// groups, such as `system:authenticated`.
 fn is_specific_subject(subject: &Value) -> bool {
     subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
 }
@@ -314,8 +319,7 @@ fn resource_names_cover_request(names: &[Value], verb: &str, scope: &Scope) -> b
 
 /// Whether the `aggregationRule` of `role` selects the ClusterRole `candidate` by its labels.
 ///
-/// Selectors with `matchExpressions` are not evaluated and select nothing. The verdict for a role
-/// without rules then stays `Unknown`.
+/// Selectors with `matchExpressions` are not evaluated, and count as selecting nothing.
 fn aggregates_role(role: &Value, candidate: &Value) -> bool {
     let candidate_labels = &candidate["metadata"]["labels"];
     entries(&role["aggregationRule"]["clusterRoleSelectors"]).iter().any(|selector| {

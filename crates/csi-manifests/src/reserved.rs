@@ -4,18 +4,22 @@
 
 use crate::sidecars::Version;
 
-/// The prefix of each class parameter that is meant for the sidecars and not for the driver.
+/// The prefix of each StorageClass or VolumeSnapshotClass parameter that is meant for the sidecars,
+/// and not for the driver.
 pub const RESERVED: &str = "csi.storage.k8s.io/";
 
-/// The minimum version of a parameter that all sidecar versions accept.
+/// A minimum sidecar version that every version satisfies. It marks the StorageClass and
+/// VolumeSnapshotClass parameters that the sidecars have always accepted.
 const ALL_VERSIONS: Version = (0, 0, 0);
 
-/// The `csi.storage.k8s.io/` parameters that the sidecars accept in one kind of class.
+/// The `csi.storage.k8s.io/` parameters that the sidecars accept in a StorageClass, or in a
+/// VolumeSnapshotClass.
 pub struct Reserved {
-    /// The parameters that do not refer to a Secret, such as `fstype`.
+    /// The `csi.storage.k8s.io/` parameters that do not refer to a Secret, such as `fstype`.
     non_secrets: &'static [&'static str],
-    /// The prefixes of the parameters `secret-name` and `secret-namespace`, such as `provisioner-`.
-    /// Each prefix has the first upstream version that accepts the prefix.
+    /// The valid values of PREFIX in the parameters `csi.storage.k8s.io/PREFIXsecret-name` and
+    /// `csi.storage.k8s.io/PREFIXsecret-namespace`, such as `provisioner-`. Each value comes with
+    /// the first upstream sidecar version that accepts it.
     pub secrets: &'static [(&'static str, Version)],
 }
 
@@ -50,8 +54,8 @@ pub const FOR_SNAPSHOTS: Reserved = Reserved {
 };
 
 impl Reserved {
-    /// Returns the first sidecar version that accepts a reserved parameter, or `None` if no version
-    /// does. `parameter` is the key without the prefix [`RESERVED`].
+    /// Returns the first sidecar version that accepts the class parameter
+    /// `csi.storage.k8s.io/{parameter}`, or `None` if no version does.
     pub fn known_since(&self, parameter: &str) -> Option<Version> {
         if self.non_secrets.contains(&parameter) {
             return Some(ALL_VERSIONS);
@@ -63,8 +67,8 @@ impl Reserved {
         Some(*first_version)
     }
 
-    /// Whether the newest sidecar accepts a class parameter with this key. Every key without the
-    /// prefix [`RESERVED`] is accepted.
+    /// Whether the newest sidecar accepts a StorageClass or VolumeSnapshotClass parameter with this
+    /// key. Every key without the prefix `csi.storage.k8s.io/` is accepted.
     pub fn accepts(&self, key: &str) -> bool {
         key.strip_prefix(RESERVED).is_none_or(|parameter| self.known_since(parameter).is_some())
     }

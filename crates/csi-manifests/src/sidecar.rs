@@ -1,4 +1,8 @@
 //! Recognizes the containers that do the job of a CSI sidecar.
+//!
+//! A *job* is the role of a sidecar, such as provisioner. The *upstream* sidecars are those of the
+//! kubernetes-csi project. The *agent* is the command `csi-identity agent`, which can do several
+//! jobs. A container is *switched* if `csi-identity switch` has given it the csi-identity image.
 
 use crate::flags::Flags;
 use crate::image::{Image, job_named};
@@ -6,13 +10,15 @@ use crate::sidecars::go::Syntax;
 pub use crate::sidecars::{CONTROLLERS, Job};
 use crate::sidecars::{Flag, Version};
 
-/// The environment variable in which `switch` records the images that a container replaces.
+/// The environment variable in which `csi-identity switch` records a container's previous image,
+/// when it gives the container the csi-identity image.
 ///
-/// The variable marks the container as a csi-identity container, whatever name a registry gives to
-/// our image.
+/// The variable identifies the container as a csi-identity container, even if a registry mirror has
+/// renamed the image.
 pub const REPLACES: &str = "CSI_IDENTITY_REPLACES";
 
-/// The software that does a sidecar's job in a container.
+/// The software that a CSI sidecar container runs: an upstream (kubernetes-csi) sidecar,
+/// csi-identity, or something else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// An upstream sidecar of this version. A version that is newer than all known versions is
@@ -25,22 +31,25 @@ pub enum Origin {
     /// The csi-identity binary, which runs under the name of an upstream sidecar and takes that
     /// sidecar's flags.
     StandIn,
-    /// The command `csi-identity agent`, which can do the jobs of several sidecars.
+    /// The container runs the command `csi-identity agent`, which can replace several sidecars at
+    /// once.
     Agent,
-    /// A driver that links the csi-identity libraries, and does the sidecars' jobs itself.
+    /// The container runs a driver that links the csi-identity libraries, and so needs no separate
+    /// sidecars.
     BuiltIn,
 }
 
-/// The jobs, software and flags of a container that acts as a CSI sidecar.
+/// The roles (such as provisioner), the software and the flags of a container that acts as a CSI
+/// sidecar.
 #[derive(Debug)]
 pub struct Sidecar {
-    /// The jobs that the container does. The list is empty for a sidecar that this crate does not
-    /// model, such as the health monitor.
+    /// The sidecar roles that the container has, such as provisioner. The list is empty for a
+    /// sidecar that this crate does not model, such as the health monitor.
     pub jobs: Vec<Job>,
     pub origin: Origin,
     pub flags: Flags,
-    /// Whether the container is a driver for shared storage that links our libraries. Such a driver
-    /// always elects a leader, and has no flag for leader election.
+    /// Whether the container is a driver that links the csi-identity libraries and manages storage
+    /// that all nodes share. That kind of driver always uses leader election, without a flag.
     is_shared_storage_driver: bool,
 }
 
@@ -48,7 +57,8 @@ impl Sidecar {
     /// Recognizes a sidecar by the name, image and command line of its container.
     ///
     /// `binary` is the first word of the container's `command`, and `arguments` are the remaining
-    /// words with the `args`. Returns `None` if the container is not a sidecar.
+    /// words with the `args`. `is_switched` says whether `csi-identity switch` has replaced the
+    /// container's image. Returns `None` if the container is not a sidecar.
     pub fn recognize(
         container_name: &str,
         image: Image<'_>,
@@ -74,7 +84,7 @@ impl Sidecar {
             .or_else(|| candidate.recognize_sidecar_without_job())
     }
 
-    /// Whether the container does this job, such as provisioning.
+    /// Whether the container has this sidecar role, such as provisioner.
     pub fn does(&self, job: Job) -> bool {
         self.jobs.contains(&job)
     }
@@ -89,8 +99,8 @@ impl Sidecar {
         matches!(self.origin, Origin::StandIn | Origin::Agent | Origin::BuiltIn)
     }
 
-    /// Whether the sidecar's version is not among the known versions, so that the sidecar may have
-    /// unknown flags and may need unknown RBAC permissions.
+    /// Whether the sidecar's version is not among the versions that this crate knows, so that the
+    /// sidecar may have unknown flags and may need unknown RBAC permissions.
     pub fn has_unknown_version(&self) -> bool {
         match self.origin {
             Origin::Upstream(version) => self.jobs.iter().any(|job| {
@@ -102,7 +112,8 @@ impl Sidecar {
         }
     }
 
-    /// Whether the container's controllers manage only the volumes of their own node.
+    /// Whether the container's provisioner or other controllers manage only the volumes of the node
+    /// on which the container runs.
     ///
     /// Returns `None` if the manifests do not show the flags that decide this.
     pub fn is_per_node(&self) -> Option<bool> {
@@ -123,10 +134,10 @@ impl Sidecar {
         self.flags.switch("leader-election", self.is_shared_storage_driver)
     }
 
-    /// Adjusts the sidecar for a container in a DaemonSet.
+    /// Returns this sidecar description, adjusted for a container that runs in a DaemonSet.
     ///
-    /// A driver that runs on every node is assumed to manage local volumes, so the driver does not
-    /// elect a leader by default.
+    /// A driver that links the csi-identity libraries and runs on every node is assumed to manage
+    /// node-local volumes. So it uses no leader election by default.
     pub fn in_daemon_set(self) -> Self {
         Self { is_shared_storage_driver: false, ..self }
     }
@@ -152,7 +163,7 @@ impl Sidecar {
 
     /// Whether the provisioner has the feature gate `Topology` on, and so uses a driver's topology.
     ///
-    /// Returns `None` if the version or the value of the gate is unknown.
+    /// Returns `None` if the provisioner's version or the value of the gate is unknown.
     pub fn uses_topology(&self) -> Option<bool> {
         match self.origin {
             Origin::Upstream(version) => self.gate_in(version, "Topology"),
@@ -170,16 +181,19 @@ struct SidecarCandidate<'a> {
     /// the entrypoint of its image.
     binary_name: Option<&'a str>,
     arguments: &'a [String],
-    /// The `arguments`, parsed with the GNU syntax because the binary is not known yet.
+    /// The container's arguments, parsed as flags. The GNU syntax is assumed, because it is not
+    /// known yet which program the container runs.
     flags: Flags,
     /// Whether the arguments have `--csi-address`, which is typical of the upstream sidecars.
     has_csi_address: bool,
-    /// Whether `switch` has given the container the csi-identity image.
+    /// Whether the command `csi-identity switch` has replaced the container's image with the
+    /// csi-identity image.
     is_switched: bool,
 }
 
 impl SidecarCandidate<'_> {
-    /// Recognizes `csi-identity agent`, or a driver that links our libraries, by its flags.
+    /// Recognizes by its flags a container that runs `csi-identity agent`, or a driver that links
+    /// the csi-identity libraries. Returns `None` for any other container.
     fn recognize_agent_or_built_in(&self) -> Option<Sidecar> {
         let flags = &self.flags;
         let has_flag = |name| flags.all(name).next().is_some();
@@ -209,7 +223,8 @@ impl SidecarCandidate<'_> {
         Some(Sidecar { jobs, origin, flags: flags.clone(), is_shared_storage_driver })
     }
 
-    /// Recognizes a container whose binary, image or name is that of an upstream sidecar.
+    /// Recognizes a container whose binary, image or container name is the name of an upstream
+    /// sidecar, such as `csi-attacher`. Returns `None` for any other container.
     ///
     /// The container runs either the upstream sidecar, or csi-identity under the sidecar's name.
     fn recognize_by_upstream_name(&self) -> Option<Sidecar> {
@@ -262,9 +277,11 @@ impl SidecarCandidate<'_> {
         }
     }
 
-    /// Recognizes a vendor's own image that seems to do the job of a sidecar.
+    /// Recognizes a storage vendor's own image that seems to have the role of a CSI sidecar.
+    /// Returns `None` for any other container.
     ///
-    /// The flags of the result are hidden, because nothing shows how the image reads its flags.
+    /// The flags in the result are marked as unknown, because the image may parse its flags in any
+    /// way.
     fn recognize_vendor_sidecar(&self) -> Option<Sidecar> {
         let jobs: Vec<_> = Job::all().filter(|job| self.seems_to_do(*job)).collect();
         if jobs.is_empty() {
@@ -274,7 +291,8 @@ impl SidecarCandidate<'_> {
         Some(Sidecar { jobs, origin: Origin::Other, flags, is_shared_storage_driver: false })
     }
 
-    /// Whether the names, the shell script or the flags of a container suggest that it does a job.
+    /// Whether the container's name, image name, shell script or flags suggest that it has the
+    /// sidecar role `job`, such as provisioner.
     fn seems_to_do(&self, job: Job) -> bool {
         let is_in_name =
             self.image.name.contains(job.name()) || self.container_name.contains(job.name());
@@ -292,7 +310,8 @@ impl SidecarCandidate<'_> {
         is_shell && words.any(|word| job_named(word) == Some(job))
     }
 
-    /// Recognizes the health monitor and the snapshot metadata sidecar, which have no [`Job`].
+    /// Recognizes the health monitor and the snapshot metadata sidecar. The result has an empty
+    /// list of roles ([`Job`]), because this crate does not model those two sidecars.
     fn recognize_sidecar_without_job(&self) -> Option<Sidecar> {
         let has_known_name = ["health-monitor", "snapshot-metadata"]
             .iter()

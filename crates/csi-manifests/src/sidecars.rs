@@ -20,17 +20,18 @@ pub type Version = (u32, u32, u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Job {
-    /// The job of external-provisioner, which creates and deletes volumes.
+    /// The role of external-provisioner, which creates and deletes volumes.
     Provisioner,
-    /// The job of external-attacher, which attaches volumes to nodes.
+    /// The role of external-attacher, which attaches volumes to nodes.
     Attacher,
-    /// The job of external-resizer, which expands and modifies volumes.
+    /// The role of external-resizer, which expands and modifies volumes.
     Resizer,
-    /// The job of csi-snapshotter, which creates and deletes snapshots.
+    /// The role of csi-snapshotter, which creates and deletes snapshots.
     Snapshotter,
-    /// The job of node-driver-registrar, which registers the driver with the kubelet.
+    /// The role of node-driver-registrar, which registers the driver with the kubelet.
     Registrar,
-    /// The job of livenessprobe, which serves the result of Probe over HTTP.
+    /// The role of the livenessprobe sidecar, which serves the result of the CSI Probe call over
+    /// HTTP.
     LivenessProbe,
 }
 
@@ -38,7 +39,8 @@ pub enum Job {
 pub const CONTROLLERS: [Job; 4] = [Job::Provisioner, Job::Attacher, Job::Resizer, Job::Snapshotter];
 
 impl Job {
-    /// Returns the jobs of all six sidecars.
+    /// Returns the six sidecar roles: provisioner, attacher, resizer, snapshotter, node registrar
+    /// and liveness probe.
     pub fn all() -> impl Iterator<Item = Self> {
         CONTROLLERS.into_iter().chain([Self::Registrar, Self::LivenessProbe])
     }
@@ -60,13 +62,14 @@ impl Job {
         self.binary().trim_start_matches("csi-")
     }
 
-    /// Whether the job is one of the [`CONTROLLERS`].
+    /// Whether the sidecar is a Kubernetes controller: the provisioner, attacher, resizer or
+    /// snapshotter.
     pub fn is_controller(self) -> bool {
         CONTROLLERS.contains(&self)
     }
 
-    /// Returns the oldest and the newest upstream version whose flags and RBAC permissions this
-    /// crate knows.
+    /// Returns the oldest and the newest version of this upstream sidecar whose flags and RBAC
+    /// permissions this crate knows.
     ///
     /// Before you add a version, compare its source with `flags.txt` and with the permissions in
     /// the module `needs`.

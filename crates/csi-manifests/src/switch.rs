@@ -2,8 +2,9 @@
 //!
 //! Read the manifests into [`Documents`], call [`switch`], and print the documents.
 //!
-//! Each sidecar keeps its container, and gets our image and a new `command`. Two rules make the
-//! result safe to apply:
+//! Each sidecar keeps its container, and gets the csi-identity image (*our image*) and a new
+//! `command`. The container is then called *switched*. A sidecar that cannot be replaced *stays*.
+//! Two rules make the result safe to apply:
 //!
 //! - No container is renamed or removed. Kubernetes merges containers by name, so no way of
 //!   applying the result can leave an old sidecar running next to its replacement.
@@ -41,13 +42,14 @@ use crate::objects::{invalid, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
 
-/// The line of the summary for an input that has no CSI sidecars.
+/// The message that `csi-identity switch` prints if the manifests have no CSI sidecars.
 const NO_SIDECARS_NOTE: &str = "nothing changed: the manifests have no pod with CSI sidecars. If an operator \
     creates the pods, preview them with `kubectl get -n NAMESPACE -o yaml \
     deploy,ds,sts,sa,role,rolebinding,clusterrole,clusterrolebinding,csidriver,sc | csi-identity switch \
     --nodes --image=IMAGE >/dev/null`, and then set our sidecar images in the operator's settings";
 
-/// The options of [`switch`], which correspond to the flags of `csi-identity switch`.
+/// The options for replacing sidecars with [`switch`]. They correspond to the flags of the command
+/// `csi-identity switch`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
@@ -59,38 +61,42 @@ pub struct Options {
     pub config: Option<Config>,
     /// The namespace to assume for objects whose manifest has no namespace.
     pub namespace: Option<String>,
-    /// The upstream sidecar versions that the user states. They override the tags of the images.
+    /// The version of each upstream sidecar that the user has passed with `--sidecar-version`. It
+    /// overrides the version in the image tag.
     pub versions: BTreeMap<Job, Version>,
     /// The names of the sidecar containers to leave unchanged.
     pub keep: Vec<String>,
     /// Whether the user confirms that the cluster has no in-tree volumes of Azure File, Cinder,
     /// Portworx or vSphere, which csi-identity does not support.
     pub no_in_tree_volumes: bool,
-    /// The Kubernetes version of the cluster, which shows whether the cluster has the API versions
-    /// that our controllers use.
+    /// The Kubernetes version of the cluster, if the user has passed it. It shows whether the
+    /// cluster serves the API versions that csi-identity needs.
     pub kube_version: Option<Version>,
-    /// The first port number to try when each controller gets a metrics port, or `None` to add no
-    /// metrics ports.
+    /// The lowest port number to use for the metrics ports that are added to the provisioner,
+    /// attacher, resizer and snapshotter containers. `None` adds no metrics ports.
     pub metrics_port: Option<u16>,
     /// The output format: complete manifests, or kustomize patches.
     pub format: Format,
 }
 
-/// The format in which [`switch`] writes its result to the documents.
+/// The output format of `csi-identity switch`: complete manifests, or kustomize patches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Format {
-    /// The result has all objects of the input with their changes, followed by the added objects.
+    /// The output has all objects of the input, with their sidecars replaced, followed by new
+    /// objects such as RBAC roles.
     #[default]
     Manifests,
-    /// The result is a kustomize Component with patches, followed by the added objects.
+    /// The output is a kustomize Component with patches, followed by new objects such as RBAC
+    /// roles.
     Kustomize,
 }
 
 /// Replaces the upstream sidecars in the documents with csi-identity, and adds missing RBAC roles.
 ///
-/// Returns the lines of a summary for the user. A sidecar stays unchanged if `validate` rejects an
-/// argument that would keep our image from starting.
+/// Returns the lines of a summary for the user. `validate` checks each argument that csi-identity
+/// would get. A sidecar stays unchanged if csi-identity could not start with the sidecar's
+/// arguments.
 ///
 /// # Errors
 ///
@@ -193,10 +199,11 @@ fn parse_release(text: &str) -> Option<Version> {
     parse_version(text).or(parse_version(&format!("{text}.0")))
 }
 
-/// Compares the options with the manifests, and returns a note for each option that has no effect.
+/// Compares the options of `csi-identity switch` with the manifests, and returns a message for each
+/// option that has no effect.
 ///
-/// A `--keep` that matches no sidecar is an error and not a note, because a misspelled name would
-/// let `switch` replace a sidecar that the user wants to keep.
+/// Fails if the flag `--keep` names no sidecar container, because a misspelled name would let the
+/// command replace a sidecar that the user wants to keep.
 fn check_options(
     installation: &Installation<'_>,
     options: &Options,
@@ -229,7 +236,7 @@ fn check_options(
     Ok(notes)
 }
 
-/// Returns the name of a workload for the summary and for errors, such as `Deployment/controller`.
+/// Returns the name of a workload for messages to the user, such as `Deployment/controller`.
 ///
 /// The name includes the Helm template if Helm 4 has recorded it. Otherwise, a workload that was
 /// exported from a cluster is named with its namespace.
@@ -245,14 +252,16 @@ fn workload_title(workload: &Workload<'_>) -> String {
     }
 }
 
-/// Returns a function that turns a reason into an error that starts with the workload's name.
+/// Returns a function that converts a message to an error, with the workload's name in front of the
+/// message.
 fn error_about_workload(workload: &Workload<'_>) -> impl Fn(String) -> io::Error {
     |reason| invalid(format!("{}: {reason}", workload_title(workload)))
 }
 
 /// Inserts an entry at the start of a JSON array, unless the array already has that entry.
 ///
-/// A missing array is created. The entry comes first because a kustomize patch also puts it first.
+/// A missing array is created. The entry is put first to match kustomize, which also puts the
+/// entries of a patch first.
 fn prepend_if_missing(list: &mut Value, entry: Value) {
     match list {
         Value::Array(entries) => {

@@ -29,7 +29,8 @@ pub struct Workload<'a> {
     /// The containers that keep running: the regular containers, and the init containers with
     /// `restartPolicy: Always`.
     pub containers: Vec<Container<'a>>,
-    /// The cached result of [`Self::mentioned`].
+    /// A cache of all words and path segments in the pod's command lines, environment variables and
+    /// hostPath volumes. [`Self::mentioned`] fills it.
     mentioned_words: OnceCell<HashSet<String>>,
 }
 
@@ -46,9 +47,11 @@ pub struct Container<'a> {
     variables: BTreeMap<&'a str, String>,
     /// Whether the container has `envFrom`, which can define any environment variable.
     has_env_from: bool,
-    /// The jobs and flags of the container as a CSI sidecar, or `None` if it is not a sidecar.
+    /// The roles (such as provisioner) and flags of the container as a CSI sidecar, or `None` if it
+    /// is not a sidecar.
     pub sidecar: Option<Sidecar>,
-    /// Whether `switch` has given this container the csi-identity image.
+    /// Whether the command `csi-identity switch` has replaced this container's image with the
+    /// csi-identity image.
     pub is_switched: bool,
 }
 
@@ -116,15 +119,16 @@ impl<'a> Workload<'a> {
         })
     }
 
-    /// Returns the sidecar containers that do this job, such as provisioning.
+    /// Returns the sidecar containers that have the role `job`, such as provisioner.
     pub fn doing(&self, job: Job) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
         self.sidecars().filter(move |(_, sidecar)| sidecar.does(job))
     }
 
     /// Returns the containers that may run the CSI driver.
     ///
-    /// These are the containers that are not sidecars, the drivers that link our libraries, and the
-    /// sidecars whose command line the manifests do not show.
+    /// The result has every container that is not a sidecar, and every driver that links the
+    /// csi-identity libraries. It also has each apparent sidecar whose command line cannot be read
+    /// from the manifests, because that container may start the driver too.
     pub fn drivers(&self) -> impl Iterator<Item = &Container<'a>> {
         self.containers.iter().filter(|container| match &container.sidecar {
             None => true,
@@ -176,7 +180,8 @@ impl<'a> Workload<'a> {
     }
 
     /// Returns all words and path segments in the pod's command lines, environment variables and
-    /// hostPath volumes. Callers search the result for names, such as the name of a driver.
+    /// hostPath volumes. The result shows whether the pod refers to a name, such as the name of a
+    /// driver.
     pub fn mentioned(&self) -> &HashSet<String> {
         self.mentioned_words.get_or_init(|| {
             let mut texts: Vec<&str> = self.containers.iter().flat_map(Container::tokens).collect();
@@ -224,8 +229,9 @@ impl<'a> Container<'a> {
         Self { spec, name, image, command_line, variables, has_env_from, sidecar, is_switched }
     }
 
-    /// Returns the value of an environment variable. A variable that is not in `env` counts as
-    /// hidden if the container has `envFrom`.
+    /// Returns the value of an environment variable of the container. If the variable is not in
+    /// `env` but the container has `envFrom`, the result is `Hidden`, which means that the value
+    /// cannot be read from the manifests.
     pub fn variable(&self, name: &str) -> Setting<'_> {
         match self.variables.get(name) {
             Some(value) => Setting::new(value),
@@ -251,7 +257,7 @@ impl<'a> Container<'a> {
 
     /// Parses the command line with the GNU syntax, whether or not the container is a sidecar.
     ///
-    /// Callers use the result to read flags that many drivers have, such as `--endpoint`.
+    /// Use the result to read flags that many drivers have, such as `--endpoint`.
     pub fn flags(&self) -> Flags {
         Flags::parse(&self.command_line, Syntax::Gnu)
     }
@@ -279,9 +285,11 @@ impl<'a> Container<'a> {
         self.tokens().flat_map(|token| token.split(['/', '\\'])).any(|segment| segment == word)
     }
 
-    /// Returns the address of the driver's socket from the sidecar's flags, variables or defaults.
+    /// Returns the address of the driver's CSI socket, from the sidecar's flags, environment
+    /// variables or defaults.
     ///
-    /// Returns `None` if the manifests do not show the address, or if an agent has no address.
+    /// Returns `None` if the manifests do not show the address. Also returns `None` if the
+    /// container runs `csi-identity agent`, which has no default, and sets no address.
     pub fn socket(&self, sidecar: &Sidecar) -> Option<String> {
         let flag = |name| sidecar.flags.get(name);
         let our_endpoint = flag("endpoint")
@@ -299,7 +307,8 @@ impl<'a> Container<'a> {
 
 /// Returns the value of each variable in a container's `env`, by name.
 ///
-/// A value from `valueFrom` is [`HIDDEN`], except for the pod's namespace if that is known.
+/// A variable with `valueFrom` gets [`HIDDEN`], the placeholder for an unknown value. The exception
+/// is a reference to `metadata.namespace`, which gets `pod_namespace` if that is set.
 fn read_variables<'a>(
     container: &'a Value,
     pod_namespace: Option<&str>,

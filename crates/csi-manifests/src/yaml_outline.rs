@@ -9,7 +9,7 @@ use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 use crate::sidecars::go::leading_name;
 
-/// The length of the longest YAML value that a message quotes.
+/// The maximum length in bytes of a YAML value that is quoted in a message for the user.
 const MAX_SNIPPET_BYTES: usize = 160;
 
 /// A field of a YAML map, or an entry of a YAML list, with its line number.
@@ -42,7 +42,8 @@ pub(crate) struct RepeatedKey<'a> {
 
 /// Parses YAML text, and returns the root node of each document that is a map.
 ///
-/// The text must already have passed `objects::parse`, because only that parser limits the depth.
+/// Call `objects::parse` on the text first. That function rejects too deeply nested YAML, whereas
+/// this function has no depth limit.
 pub(crate) fn parse_outline(text: &str) -> Vec<OutlineNode<'_>> {
     // The stack holds the maps and lists that have started but not ended. Its first node collects
     // the documents.
@@ -89,10 +90,10 @@ impl OutlineNode<'_> {
         node
     }
 
-    /// Returns the node to which a message about this node should point.
+    /// Returns the YAML node whose line a message for the user should cite for this node.
     ///
-    /// The result is `metadata.name` for an object, `name` for a list entry that has a name, and
-    /// the node itself otherwise.
+    /// The result is the field `metadata.name` for a Kubernetes object, the field `name` for a list
+    /// entry that has a name, and the node itself otherwise.
     pub(crate) fn identifying_field(&self) -> &Self {
         if self.key.is_some() {
             return self;
@@ -103,8 +104,9 @@ impl OutlineNode<'_> {
 
     /// Formats the node as one short line of YAML for a message, such as `replicas: 2`.
     ///
-    /// The value becomes `...` if it is long, has several lines, or `shows_value` is false. A
-    /// command-line flag keeps its name in that case.
+    /// The value is replaced with `...` if it is long, if it has several lines, or if `shows_value`
+    /// is false. If the value is a command-line flag, only the part after the flag's name is
+    /// replaced.
     pub(crate) fn snippet(&self, shows_value: bool) -> String {
         let prefix = match &self.key {
             Some(key) => format!("{key}:"),
@@ -176,8 +178,8 @@ impl OutlineNode<'_> {
             && child_pairs.all(|(child, other_child)| child.has_same_content(other_child))
     }
 
-    /// Joins the children of a map into fields. The parser emits each key and each value as a
-    /// separate node.
+    /// Returns this YAML map with each key node and the following value node joined into one child.
+    /// The YAML parser emits keys and values as separate nodes.
     fn with_paired_fields(mut self) -> Self {
         let mut nodes = std::mem::take(&mut self.children).into_iter();
         while let Some(key_node) = nodes.next() {

@@ -17,7 +17,8 @@ use crate::sidecar::{Job, Origin};
 /// controller of csi-identity is stuck if its watch fails.
 const LIST_WATCH: &[&str] = &["list", "watch"];
 
-/// Adds the RBAC permissions for all jobs of a container that runs csi-identity.
+/// Adds the RBAC permissions that a csi-identity container needs for all its roles, such as
+/// provisioner and attacher.
 pub(super) fn add_csi_identity_needs(needs: &mut NeedCollector<'_>) {
     for job in &needs.sidecar.jobs {
         match job {
@@ -122,7 +123,9 @@ fn add_attributes_class_needs(needs: &mut NeedCollector<'_>) {
     needs.add(has_class.and(gate_is_on), Fails, ATTRIBUTES_CLASSES, &["get"]);
 }
 
-/// Adds the permissions for the registrar's flags `--publish-identity` and `--startup-taint`.
+/// Adds the RBAC permissions that csi-identity's node registrar needs for two of its flags:
+/// `--publish-identity`, which annotates the CSINode, and `--startup-taint`, which removes a taint
+/// from the Node.
 fn add_registrar_needs(needs: &mut NeedCollector<'_>) {
     // Our image of node-driver-registrar accepts neither flag.
     if needs.sidecar.origin == Origin::StandIn {

@@ -115,7 +115,8 @@ fn add_provisioner_needs(needs: &mut NeedCollector<'_>, version: Version) {
 
 /// Adds the permissions with which external-provisioner publishes CSIStorageCapacity objects.
 ///
-/// `informer` is the impact of a missing `list` or `watch` in the provisioner's version.
+/// `is_enabled` says whether the provisioner publishes them. `informer` says how badly this version
+/// of the provisioner fails without the verb `list` or `watch`.
 fn add_capacity_needs(needs: &mut NeedCollector<'_>, is_enabled: When, informer: Harm) {
     // capacity.go prepare, syncCapacity and deleteCapacity make these requests.
     let namespace = needs.container.variable("NAMESPACE").given().map(str::to_owned);
@@ -208,7 +209,8 @@ fn add_snapshotter_needs(needs: &mut NeedCollector<'_>, version: Version) {
 
 /// Adds the permissions with which csi-snapshotter takes snapshots of volume groups.
 ///
-/// `informer` is the impact of a missing `list` or `watch` in the snapshotter's version.
+/// `informer` says how badly this version of csi-snapshotter fails without the verb `list` or
+/// `watch`.
 fn add_group_snapshot_needs(needs: &mut NeedCollector<'_>, version: Version, informer: Harm) {
     let since = |first: Version| When::from_bool(version >= first);
     let before = |first: Version| When::from_bool(version < first);

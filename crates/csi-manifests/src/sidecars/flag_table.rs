@@ -12,18 +12,25 @@ pub struct Flag {
     pub name: &'static str,
     /// The type of the value, such as `bool` or `time`. A feature gate has the type `gate`.
     pub kind: &'static str,
-    /// The default value in the csi-identity images, or `None` if the table lists no default.
+    /// The default value of the flag in csi-identity's replacement for the sidecar, or `None` if
+    /// `flags.txt` lists no default.
     pub default: Option<&'static str>,
-    /// The name of the equivalent flag of `csi-identity agent`, or one of three markers.
+    /// The name of the flag of the command `csi-identity agent` that corresponds to this sidecar
+    /// flag.
     ///
-    /// `-` means that the flag has no effect, `*` means that special code handles the flag, and `!`
-    /// means that only the default value is supported.
+    /// Instead of a name, the value can be `-` (the flag has no effect in csi-identity), `*`
+    /// (special code translates the flag), or `!` (csi-identity supports only the default value).
     pub agent: &'static str,
-    /// Whether an invalid value causes only a warning in our images, and not an error.
+    /// Whether csi-identity only logs a warning for an invalid value of this flag, instead of
+    /// failing to start.
     pub(crate) is_lenient: bool,
-    /// The different default that older upstream versions have, if the default has changed.
+    /// The default that the flag had in older versions of the upstream sidecar, or `None` if the
+    /// default has never changed.
     pub(crate) earlier_default: Option<EarlierDefault>,
-    /// The sidecars and versions that have the flag, in the notation of `flags.txt`: `P2.1,A,r`.
+    /// The sidecars that have the flag, as a comma-separated list such as `P2.1,A,r`. Each entry is
+    /// the first letter of a sidecar (`P` for provisioner), optionally with the versions that have
+    /// the flag (`2.1` for v2.1 and later). A lower-case letter means that only csi-identity's
+    /// replacement for that sidecar has the flag.
     sidecars: &'static str,
 }
 
@@ -31,11 +38,12 @@ pub struct Flag {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EarlierDefault {
     value: &'static str,
-    /// The range of versions that have this default, such as `8.2-8.7` or `-5.0`.
+    /// The range of sidecar versions that have this default, without its end: `8.2-8.7` is from
+    /// v8.2 until before v8.7, and `-5.0` is everything before v5.0.
     version_range: &'static str,
 }
 
-/// All flags and feature gates in `flags.txt`.
+/// All command-line flags and feature gates of the sidecars, parsed from the file `flags.txt`.
 static FLAG_TABLE: LazyLock<Vec<Flag>> = LazyLock::new(|| {
     let mut flags = Vec::new();
     for row in include_str!("flags.txt").lines().filter(|row| !row.starts_with('#')) {
@@ -61,13 +69,13 @@ static FLAG_TABLE: LazyLock<Vec<Flag>> = LazyLock::new(|| {
 });
 
 impl Flag {
-    /// Returns all flags and feature gates that a sidecar has in any upstream version, or in our
-    /// image of that sidecar.
+    /// Returns all flags and feature gates that a sidecar has in any upstream version, or in
+    /// csi-identity's replacement for that sidecar.
     pub fn of(job: Job) -> impl Iterator<Item = &'static Self> {
         FLAG_TABLE.iter().filter(move |flag| flag.is_for(job))
     }
 
-    /// Returns all flags with this name, without feature gates.
+    /// Returns all sidecar flags with this name. Feature gates are not included.
     ///
     /// The result can have several entries, because sidecars can have different defaults for a
     /// flag.
@@ -80,7 +88,8 @@ impl Flag {
         Self::of(job).find(|flag| flag.name == name && flag.kind == "gate")
     }
 
-    /// Whether any upstream version of the sidecar, or our image of the sidecar, has this flag.
+    /// Whether any upstream version of the sidecar `job`, or csi-identity's replacement for that
+    /// sidecar, has this flag.
     pub fn is_for(&self, job: Job) -> bool {
         let letter = job_letter(job);
         self.sidecars.contains([letter, letter.to_ascii_lowercase()])

@@ -26,7 +26,8 @@ pub struct Argument {
 }
 
 impl Syntax {
-    /// Returns the syntax that an upstream sidecar uses. Only external-provisioner uses pflag.
+    /// Returns the command-line syntax of an upstream sidecar: GNU syntax (pflag) for
+    /// external-provisioner, and the syntax of Go's package `flag` for the others.
     pub fn of(job: Job) -> Self {
         if job == Job::Provisioner { Self::Gnu } else { Self::Go }
     }
@@ -59,7 +60,7 @@ pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>)
     (flags, positional_words)
 }
 
-/// Whether a flag that is written without `=` takes the next word as its value.
+/// Whether a flag that is written without `=` takes the next command-line argument as its value.
 fn takes_as_value(flag_name: &str, next_word: &str) -> bool {
     match Flag::named(flag_name).next() {
         // A Boolean flag never takes the next word, so `--leader-election false` turns leader

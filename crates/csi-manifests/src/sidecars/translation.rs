@@ -1,4 +1,7 @@
 //! Converts the arguments of an upstream sidecar to flags of `csi-identity agent`.
+//!
+//! The *agent* is that command, which does the work of the sidecars. A *job* is the role of a
+//! sidecar, such as provisioner.
 
 use std::collections::BTreeMap;
 
@@ -6,26 +9,29 @@ use super::flag_table::Flag;
 use super::go::{self, Argument, Syntax};
 use super::{CONTROLLERS, Job};
 
-/// A function that checks one argument of `csi-identity agent`, such as `--timeout=1`, and returns
-/// the reason if the agent rejects the argument.
+/// A function that checks one argument for the command `csi-identity agent`, such as `--timeout=1`,
+/// and returns the reason if the argument is invalid.
 pub type Validate<'a> = &'a dyn Fn(&str) -> Result<(), String>;
 
-/// The jobs and flags with which `csi-identity agent` behaves like an upstream sidecar.
+/// The sidecar roles and the flags with which the command `csi-identity agent` behaves like a given
+/// upstream sidecar.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Translation {
-    /// The sidecars whose work the agent does.
+    /// The sidecar roles, such as provisioner, that the command `csi-identity agent` takes over.
     pub jobs: Vec<Job>,
-    /// The value of each flag for the agent, by the flag's name without dashes.
+    /// The value of each flag for the command `csi-identity agent`, by the flag's name without
+    /// dashes.
     pub flags: BTreeMap<&'static str, String>,
-    /// The names of the given flags that have no effect in csi-identity.
+    /// The names of the flags on the sidecar's command line that have no effect in csi-identity.
     pub ignored: Vec<String>,
     /// The warnings about arguments that are wrong, but do not prevent the sidecar from starting.
     pub warnings: Vec<String>,
 }
 
 impl Translation {
-    /// Converts the arguments of one sidecar to flags of the agent.
+    /// Converts the arguments of one upstream sidecar to equivalent flags for the command
+    /// `csi-identity agent`.
     ///
     /// `env_variable` returns the value of an environment variable of the sidecar.
     ///
@@ -52,7 +58,8 @@ impl Translation {
         Ok(translation)
     }
 
-    /// Returns the command-line arguments for the `csi-identity` binary, starting with `agent`.
+    /// Returns the command-line arguments for the `csi-identity` binary. The first argument is the
+    /// subcommand `agent`.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec!["agent".to_owned()];
         let controllers: Vec<_> =
@@ -72,15 +79,17 @@ impl Translation {
         arguments
     }
 
-    /// Whether a Boolean flag of the agent is set to true.
+    /// Whether the translated flags for `csi-identity agent` set this Boolean flag to true.
     pub fn is_on(&self, flag: &str) -> bool {
         self.flags.get(flag).is_some_and(|value| value == "true")
     }
 
-    /// Converts one flag of the sidecar to a flag of the agent, or records it as ignored.
+    /// Converts one flag of an upstream sidecar to a flag for `csi-identity agent`, or records that
+    /// the flag has no effect.
     ///
-    /// An unknown flag or an invalid value is an error, unless the flag is lenient in `flags.txt`
-    /// or follows a positional argument. A controller also ignores the other controllers' flags.
+    /// An unknown flag or an invalid value is an error, with three exceptions: `flags.txt` marks
+    /// the flag as tolerant of mistakes, the flag follows a positional argument, or a controller
+    /// sidecar gets a flag of another controller sidecar.
     fn translate_argument(
         &mut self,
         job: Job,
@@ -119,7 +128,8 @@ impl Translation {
         }
     }
 
-    /// Validates the value of a sidecar's flag, and stores the value under the agent's flag name.
+    /// Validates the value of an upstream sidecar's flag, and stores the value under the name of
+    /// the equivalent flag of `csi-identity agent`.
     ///
     /// The values of a repeated list flag are joined with commas. For other flags, the last value
     /// applies.
@@ -159,9 +169,11 @@ impl Translation {
         Ok(())
     }
 
-    /// Adjusts the agent's flags for behaviour that a sidecar has without being given a flag.
+    /// Adjusts the flags for `csi-identity agent` to reproduce what the upstream sidecar does
+    /// without any flag.
     ///
-    /// Examples are the sidecar's default socket, and the environment variables that it reads.
+    /// Examples are the sidecar's default path for the CSI socket, and the environment variables
+    /// that the sidecar reads.
     fn add_implicit_flags(&mut self, job: Job, env_variable: &dyn Fn(&str) -> Option<String>) {
         self.set_if_absent("endpoint", default_value(job, "csi-address"));
 
@@ -205,7 +217,8 @@ impl Translation {
         }
     }
 
-    /// Sets a flag of the agent, unless the flag already has a value or `value` is `None`.
+    /// Sets a flag for `csi-identity agent`, unless the flag already has a value or `value` is
+    /// `None`.
     fn set_if_absent(&mut self, flag: &'static str, value: Option<String>) {
         if let Some(value) = value {
             self.flags.entry(flag).or_insert(value);
@@ -213,7 +226,8 @@ impl Translation {
     }
 }
 
-/// Checks that csi-identity supports the normalized value of a sidecar's flag.
+/// Checks that csi-identity supports `value` for this flag of an upstream sidecar. `value` must be
+/// in its canonical spelling, such as `true` for `True`.
 fn validate_value(flag: &Flag, value: &str, validate: Validate<'_>) -> Result<(), String> {
     match flag.agent {
         "!" => Err("the feature is not supported".to_owned()),

@@ -1,7 +1,7 @@
-//! Finds the sidecars that use an older version of a Kubernetes API than our controllers do.
+//! Finds the sidecars that use an older version of a Kubernetes API than csi-identity does.
 //!
 //! These sidecars stay unchanged. The cluster may serve only the older API version, and the feature
-//! that uses the API would then stop working with our image.
+//! that uses the API would then stop working with the csi-identity image.
 
 use super::Options;
 use super::replacement::ReplacementError;
@@ -17,10 +17,11 @@ const KUBE_WITH_ATTRIBUTES_CLASSES: Version = (1, 34, 0);
 /// The first Kubernetes version that serves CSIStorageCapacities in `storage.k8s.io/v1`.
 const KUBE_WITH_CAPACITIES: Version = (1, 24, 0);
 
-/// Checks that no enabled feature of a sidecar may use an API version that our controllers lack.
+/// Checks that an upstream sidecar does not depend on an old Kubernetes API version that
+/// csi-identity does not support.
 ///
-/// If the sidecar's `version` is unknown and the oldest version would fail the check, the error
-/// asks the user to state the version.
+/// If the sidecar's `version` is `None` and the oldest known version would fail the check, the
+/// error asks the user to pass the version.
 pub(super) fn check_api_versions(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -42,9 +43,10 @@ pub(super) fn check_api_versions(
     check_as_version(oldest).map_err(|_| ReplacementError::NeedsVersion(job))
 }
 
-/// An upstream sidecar with a known or assumed version, whose features are checked for old APIs.
+/// An upstream sidecar with a known or assumed version. Its methods check whether the sidecar
+/// depends on an old Kubernetes API version that csi-identity does not support.
 ///
-/// The error of each check is the reason why the sidecar must stay unchanged.
+/// The error of each check is the reason why the sidecar cannot be replaced.
 struct VersionedSidecar<'a> {
     installation: &'a Installation<'a>,
     workload: &'a Workload<'a>,
@@ -55,7 +57,8 @@ struct VersionedSidecar<'a> {
 }
 
 impl VersionedSidecar<'_> {
-    /// Checks each feature of this kind of sidecar that can use an old API version.
+    /// Fails if the sidecar, which has the role `job`, may use a feature through an old Kubernetes
+    /// API version that csi-identity does not support.
     fn check_features(&self, job: Job) -> Result<(), String> {
         match job {
             Job::Provisioner => {
@@ -69,8 +72,9 @@ impl VersionedSidecar<'_> {
         }
     }
 
-    /// Fails if group snapshots may be on in a csi-snapshotter before v8.4, which uses the API
-    /// version v1alpha1 or v1beta1 for them.
+    /// Fails if the sidecar is a csi-snapshotter before v8.4 that may have group snapshots turned
+    /// on. Those versions use the API version v1alpha1 or v1beta1, which csi-identity does not
+    /// support.
     fn check_group_snapshots(&self) -> Result<(), String> {
         let flags = &self.sidecar.flags;
         let may_be_on = flags.switch("enable-volume-group-snapshots", false) != Some(false)
@@ -119,10 +123,10 @@ impl VersionedSidecar<'_> {
     }
 
     /// Fails if the provisioner restores snapshots with the API version v1beta1, and the cluster
-    /// may not serve v1.
+    /// may not serve v1, which csi-identity needs.
     ///
-    /// Provisioners before v3.0 use v1beta1. Only a csi-snapshotter v4.0 or later proves that the
-    /// cluster's snapshot CRDs have v1 too.
+    /// Provisioners before v3.0 use v1beta1. The cluster is known to serve v1 only if the driver's
+    /// csi-snapshotter is v4.0 or later.
     fn check_snapshot_restores(&self) -> Result<(), String> {
         if self.version >= (3, 0, 0) {
             return Ok(());
@@ -143,8 +147,9 @@ impl VersionedSidecar<'_> {
         Ok(())
     }
 
-    /// Fails unless `--kube-version` is at least `minimum`, the first Kubernetes version that
-    /// serves `resource` in v1.
+    /// Fails unless the cluster version that the user has passed with `--kube-version` is at least
+    /// `minimum`. `minimum` is the first Kubernetes version that serves `resource` in the API
+    /// version v1.
     fn require_kube_version(&self, resource: &str, minimum: Version) -> Result<(), String> {
         let (major, minor, _) = minimum;
         let reason = format!(

@@ -14,32 +14,35 @@ use crate::workload::{Container, Workload};
 
 /// The directory in which a csi-identity container looks for `config.yaml`.
 const CONFIG_DIRECTORY: &str = "/etc/csi-identity";
-/// The name of the pod volume that provides the configuration file.
+/// The name of the pod volume that provides the configuration file of csi-identity.
 const CONFIG_VOLUME: &str = "csi-identity-config";
 
-/// A configuration file of csi-identity, which `switch` mounts into the new containers.
+/// A configuration file of csi-identity, which the command `csi-identity switch` mounts into each
+/// container that gets the csi-identity image.
 ///
-/// The caller must already have validated the file.
+/// Validate the file before you pass it, because this crate does not.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Config {
     /// The content of `config.yaml` and of the files that it refers to, by file name.
     pub files: BTreeMap<String, String>,
-    /// Whether the configuration file turns `publish_identity` on.
+    /// Whether the configuration file turns on `publish_identity`, with which each node publishes
+    /// its driver's status in an annotation of its CSINode object.
     pub publishes_identity: bool,
-    /// Whether the configuration file sets `startup_taint`.
+    /// Whether the configuration file sets `startup_taint`, a node taint that csi-identity removes
+    /// once the driver on that node is registered and ready.
     pub removes_taint: bool,
 }
 
 impl Config {
-    /// Whether the file sets `publish_identity` or `startup_taint`, which the registrar in the node
-    /// pods implements.
+    /// Whether the configuration file has one of the two settings that only the node registrar
+    /// container uses: `publish_identity` or `startup_taint`.
     pub(super) fn has_registrar_settings(&self) -> bool {
         self.publishes_identity || self.removes_taint
     }
 
-    /// Mounts the configuration into each switched container of a pod, and returns the ConfigMap
-    /// that holds the files.
+    /// Mounts the configuration files into each container of a pod whose sidecar was replaced with
+    /// csi-identity. Returns the ConfigMap that holds the files.
     pub(super) fn mount_in_pod(
         &self,
         workload: &Workload<'_>,
@@ -75,8 +78,8 @@ impl Config {
         }))
     }
 
-    /// Adds the mount of the configuration to one container. A registrar also gets the environment
-    /// variables that the configuration requires.
+    /// Mounts the configuration file of csi-identity into one container. A node registrar also gets
+    /// the variables `NODE_NAME` and `POD_NAME` if the file has settings that need them.
     ///
     /// Fails if the container already has another configuration file.
     fn mount_in_container(&self, container: &mut Value) -> Result<(), String> {
@@ -104,7 +107,8 @@ impl Config {
     }
 }
 
-/// Adds the volume for the ConfigMap to a pod, unless the pod already has that volume.
+/// Adds a volume for the ConfigMap with csi-identity's configuration to a pod, unless the pod
+/// already has that volume.
 ///
 /// Fails if the pod has a different volume with the same name.
 fn add_config_volume(pod_spec: &mut Value, config_map_name: &str) -> Result<(), String> {
@@ -125,7 +129,8 @@ fn add_config_volume(pod_spec: &mut Value, config_map_name: &str) -> Result<(), 
 
 /// Gives a container the environment variables `NODE_NAME` and `POD_NAME`, if it lacks them.
 ///
-/// Before Kubernetes 1.30, the registrar has no other way to learn these names.
+/// Before Kubernetes 1.30, csi-identity's node registrar has no other way to learn the names of its
+/// node and its pod.
 fn add_node_and_pod_name(container: &mut Value) {
     for (name, field) in [("NODE_NAME", "spec.nodeName"), ("POD_NAME", "metadata.name")] {
         if !has_variable(container, name) {

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::objects::{self, entries, invalid, is_marker, items, label, namespace};
 
-/// The YAML or JSON documents of one or more manifest files, which `switch` changes in place.
+/// The YAML or JSON documents of one or more manifest files, in which the function `switch`
+/// replaces the sidecars.
 ///
 /// `Display` writes all documents as one YAML file. An unchanged document keeps its exact text.
 #[derive(Default)]
@@ -18,10 +19,10 @@ pub struct Documents(Vec<Document>);
 struct Document {
     /// The text of the document, including the `---` that precedes it.
     text: String,
-    /// The parsed content of the text, which is usually one value.
+    /// The parsed content of one YAML document's text, which is usually one value.
     ///
-    /// The list is empty for a CRD and for a text with only comments. It has several values if the
-    /// marker `...` separates them.
+    /// The list is empty for a CRD, which is not parsed, and for a text with only comments. It has
+    /// several values if YAML's end marker `...` separates them.
     values: Vec<Value>,
 }
 
@@ -50,10 +51,12 @@ impl Documents {
         self.0.iter_mut().flat_map(Document::objects_mut).map(|object| object.clone()).collect()
     }
 
-    /// Writes changed objects back to their documents, and appends the added objects.
+    /// Replaces the Kubernetes objects in the documents with `new_objects`, and appends
+    /// `added_objects` as new documents.
     ///
-    /// `new_objects` has one value for each result of [`Self::objects`], in the same order. An
-    /// added object that already exists from an earlier run is merged into the existing object.
+    /// `new_objects` has one value for each result of [`Self::objects`], in the same order. If the
+    /// documents already have an object with the kind and name of an added object, the two are
+    /// merged.
     pub(super) fn update(
         &mut self,
         new_objects: &[Value],

@@ -4,20 +4,24 @@ use crate::installation::Installation;
 use crate::objects::{name, text};
 use crate::workload::Workload;
 
-/// The CSI drivers whose migrated in-tree volumes our controllers cannot translate.
+/// The CSI drivers that can manage volumes migrated from an in-tree plugin, where csi-identity does
+/// not support that migration.
 const UNSUPPORTED_DRIVERS: [&str; 4] = [
     "file.csi.azure.com",
     "cinder.csi.openstack.org",
     "pxd.portworx.com",
     "csi.vsphere.vmware.com",
 ];
-/// The words in an image or container name that indicate one of the [`UNSUPPORTED_DRIVERS`].
+/// The words in an image or container name that indicate a driver whose migrated in-tree volumes
+/// csi-identity does not support.
 const UNSUPPORTED_DRIVER_WORDS: [&str; 5] =
     ["azurefile", "azure-file", "cinder", "portworx", "vsphere"];
 
-/// Returns a message if the driver of a workload may manage unsupported in-tree volumes.
+/// Returns a message if the driver of a workload may manage migrated in-tree volumes that
+/// csi-identity does not support.
 ///
-/// That is the case for the [`UNSUPPORTED_DRIVERS`], and if the input does not show the driver.
+/// That is the case for Azure File, Cinder, Portworx and vSphere, and if the manifests do not show
+/// which driver the workload runs.
 pub(super) fn in_tree_volume_risk(
     installation: &Installation<'_>,
     workload: &Workload<'_>,

@@ -21,7 +21,8 @@ const COMPONENT_HEADER: &str = "\
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 ";
-/// The lines of the Component that include the added objects, such as roles.
+/// The lines of the generated kustomize Component that include the file with the new objects, such
+/// as RBAC roles.
 const RESOURCES_SECTION: &str = "\
 # Save the documents after this one in the following file.
 resources: [added.yaml]
@@ -125,8 +126,8 @@ fn changed_fields(old: &Value, new: &Value) -> Map<String, Value> {
 
 /// Returns the strategic merge patch for a list whose entries are identified by the field `key`.
 ///
-/// The patch names all entries up to the last changed entry, even the unchanged ones. This keeps
-/// the order of the list, because kustomize moves the entries of a patch to the front.
+/// The patch lists all entries up to the last changed entry, even the unchanged ones. Otherwise the
+/// order of the list would change, because kustomize moves the entries of a patch to the front.
 fn changed_entries(old: &[Value], new: &[Value], key: &str) -> Value {
     let last_changed = new.iter().rposition(|entry| !old.contains(entry));
     let patch_length = last_changed.map_or(0, |index| index + 1);

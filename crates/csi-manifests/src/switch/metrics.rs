@@ -1,5 +1,5 @@
-//! Gives each switched controller a metrics port, which the PodMonitor in `deploy/monitoring`
-//! selects.
+//! Adds a metrics port to each provisioner, attacher, resizer and snapshotter that is *switched*,
+//! which means replaced with csi-identity. The PodMonitor in `deploy/monitoring` selects the ports.
 
 use std::collections::HashSet;
 
@@ -14,18 +14,21 @@ use crate::objects::{entries, name, text};
 use crate::sidecar::{Origin, Sidecar};
 use crate::workload::{Container, Workload};
 
-/// The pod label by which our PodMonitor finds the pods with metrics ports. Its value is the name
-/// of the driver.
+/// The pod label by which csi-identity's Prometheus PodMonitor finds the pods with metrics ports.
+/// The label's value is the name of the driver.
 const DRIVER_LABEL: &str = "csi-identity/driver";
 /// The prefix of the name of each metrics port. The index of the container follows, because the
 /// name of a port must be unique in its pod.
 const PORT_NAME_PREFIX: &str = "csi-metrics-";
-/// The default port of livenessprobe, which can be in use although no manifest mentions it.
+/// The default port of the livenessprobe sidecar, which can be in use although no manifest mentions
+/// it.
 const LIVENESS_PORT: u16 = 9808;
 
-/// Assigns metrics ports to controllers, and avoids the ports that the manifests already use.
+/// Assigns metrics ports to the provisioner, attacher, resizer and snapshotter containers, and
+/// avoids the ports that the manifests already use.
 pub(super) struct MetricsPorts {
-    /// The first port number to try, or `None` if the user has not passed `--metrics-port`.
+    /// The lowest port number to use for metrics, or `None` if the user has not passed
+    /// `--metrics-port`.
     first_port: Option<u16>,
     /// The ports that any pod in the manifests may use in the host network of a node.
     host_ports: HashSet<u16>,
@@ -47,9 +50,12 @@ impl MetricsPorts {
         Self { first_port, host_ports }
     }
 
-    /// Gives each switched controller in a workload a metrics port, and labels the workload's pods.
+    /// Adds a metrics port to each provisioner, attacher, resizer and snapshotter of a workload
+    /// that was replaced with csi-identity. Also labels the workload's pods for the Prometheus
+    /// PodMonitor.
     ///
-    /// Without `--metrics-port`, this method only notes which controllers have no metrics port.
+    /// If the user has not passed `--metrics-port`, this method changes nothing, and only adds a
+    /// message that names the containers without a metrics port.
     pub(super) fn add_to_workload(
         &mut self,
         object: &mut Value,
@@ -115,7 +121,8 @@ impl MetricsPorts {
     }
 }
 
-/// Adds a note to the summary that names the controllers that serve no metrics.
+/// Adds a message for the user that names the containers in `controllers` that have no metrics
+/// port.
 fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut WorkloadNotes) {
     let mut names = Vec::new();
     for (container, sidecar) in controllers {
@@ -132,11 +139,12 @@ fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut Wo
     }
 }
 
-/// Returns the flag with which a container can get a metrics port: `metrics-address`, or else
-/// `http-endpoint`. Both flags serve the metrics.
+/// Returns a flag that can be added to a container to make it serve metrics: `metrics-address`, or
+/// else `http-endpoint`.
 ///
-/// Returns `None` if the container already has both flags, serves its metrics at a path other than
-/// `/metrics`, or does not run under the name of a sidecar.
+/// Returns `None` if the container already has both flags, or serves its metrics at a path other
+/// than `/metrics`. Also returns `None` unless the container runs csi-identity under the binary
+/// name of an upstream sidecar.
 fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
     let metrics_path = sidecar.flags.get("metrics-path");
     let has_default_path = matches!(metrics_path, Setting::Absent | Setting::Given("/metrics"));
@@ -151,7 +159,8 @@ fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
 
 /// Adds the flag for a metrics port to a container's `command`, and declares the port in `ports`.
 ///
-/// The declared port also makes the scheduler put pods with `hostNetwork` on different nodes.
+/// With `hostNetwork`, the declared port also keeps the scheduler from putting two of the pods on
+/// one node, where their ports would conflict.
 fn add_metrics_port(container: &mut Value, flag: &str, port: u16, container_index: usize) {
     if let Some(command) = container["command"].as_array_mut() {
         let after_binary = command.len().min(1);
@@ -162,7 +171,8 @@ fn add_metrics_port(container: &mut Value, flag: &str, port: u16, container_inde
     prepend_if_missing(&mut container["ports"], declared_port);
 }
 
-/// Whether an earlier run of `switch` has already given the container a metrics port.
+/// Whether an earlier run of the command `csi-identity switch` has already given the container a
+/// metrics port.
 fn has_metrics_port(container: &Value) -> bool {
     entries(&container["ports"])
         .iter()
@@ -183,8 +193,8 @@ fn mentioned_ports(workload: &Workload<'_>) -> HashSet<u16> {
     numbers.chain([LIVENESS_PORT]).collect()
 }
 
-/// Returns the value for the pod label [`DRIVER_LABEL`]: the driver's name, or the workload's name
-/// if the driver is unknown. The name is shortened to a valid label value.
+/// Returns the value for the pod label `csi-identity/driver`: the driver's name, or the workload's
+/// name if the driver is unknown. The name is shortened to a valid label value.
 fn driver_label_value(driver_name: &str, workload: &Value) -> String {
     let full_name = if driver_name.is_empty() { name(workload) } else { driver_name };
     let shortened: String = full_name.chars().take(63).collect();

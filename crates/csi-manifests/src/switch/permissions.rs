@@ -1,4 +1,5 @@
-//! Generates roles and bindings for the RBAC permissions that the switched containers lack.
+//! Generates roles and bindings for the RBAC permissions that the *switched* containers lack. Those
+//! are the sidecar containers that were given the csi-identity image.
 //!
 //! The generated roles never grant access to Secrets. If the manifests cannot show whether a
 //! controller lacks a permission, the summary asks the user to check the permissions.
@@ -16,17 +17,19 @@ use crate::objects::{entries, label, name, namespace, of_kind, text};
 use crate::rbac::{Account, Scope, Verdict, split_resource};
 use crate::workload::Workload;
 
-/// The prefix of the name of each role and binding that `switch` adds.
+/// The prefix of the name of each RBAC role and binding that the command `csi-identity switch`
+/// adds.
 const ROLE_NAME_PREFIX: &str = "csi-identity:";
 const RBAC_API_GROUP: &str = "rbac.authorization.k8s.io";
 
 /// The rules of one RBAC role: the allowed verbs for each resource.
 type VerbsByResource = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
-/// An RBAC permission that a switched container needs.
+/// An RBAC permission that a container needs after its sidecar is replaced with csi-identity.
 struct ContainerNeed {
     need: Need,
-    /// Whether the container is a controller, and not a registrar.
+    /// Whether the container that needs the permission is a provisioner, attacher, resizer or
+    /// snapshotter, and not a node registrar.
     is_for_controller: bool,
 }
 
@@ -36,17 +39,20 @@ struct PermissionCheck<'a> {
     workload: &'a Workload<'a>,
     /// The permissions that the manifests give to the workload's service account.
     account: Account<'a>,
-    /// The workload's namespace according to its manifest or `--namespace`.
+    /// The workload's namespace according to its manifest or the flag `--namespace`, or `None` if
+    /// neither has it.
     stated_namespace: Option<&'a str>,
-    /// The reasons why the user has to check the permissions manually.
+    /// The reasons why the manifests cannot show whether the workload has all RBAC permissions, so
+    /// that the user has to check them manually.
     doubts: BTreeSet<String>,
 }
 
-/// Indexes the objects whose RBAC permissions the switched containers can rely on.
+/// Indexes the Kubernetes objects that count when checking which RBAC permissions a workload
+/// already has.
 ///
 /// Helm hooks are omitted, because Helm may delete the role of a hook while the driver runs. The
-/// roles from an earlier `switch` are omitted, so that a second run has the same result as the
-/// first.
+/// roles that an earlier run of `csi-identity switch` has added are omitted too, so that a second
+/// run has the same result as the first.
 pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
     Index::new(objects, |object| {
         let is_helm_hook = !object["metadata"]["annotations"]["helm.sh/hook"].is_null();
@@ -55,11 +61,11 @@ pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
     })
 }
 
-/// Returns the roles and bindings that grant a switched workload the RBAC permissions that it
-/// lacks.
+/// Returns new roles and bindings with the RBAC permissions that a workload lacks after its
+/// sidecars are replaced with csi-identity.
 ///
-/// Fails if the namespace of a new role is unknown, or if the configuration file requires
-/// permissions for a node pod that has no usable service account.
+/// Fails if the namespace of a new role is unknown. Also fails if csi-identity's configuration file
+/// makes a node pod use the Kubernetes API, but the pod lacks its own service account or a token.
 pub(super) fn missing_roles_and_bindings(
     objects: &Index<'_>,
     driver: Driver<'_>,
@@ -88,10 +94,11 @@ pub(super) fn missing_roles_and_bindings(
 }
 
 impl<'a> PermissionCheck<'a> {
-    /// Returns the RBAC permissions that the switched containers of the workload need.
+    /// Returns the RBAC permissions that the workload's csi-identity containers need.
     ///
-    /// If the manifests do not show which permissions a container has, this method records a doubt
-    /// and omits the container's needs.
+    /// A container is skipped if its current permissions cannot be read from the manifests, for
+    /// example because it uses a kubeconfig. The method then saves a message that asks the user to
+    /// check the permissions.
     fn collect_needs(
         &mut self,
         driver: Driver<'_>,
@@ -171,7 +178,8 @@ impl<'a> PermissionCheck<'a> {
         Ok(rules_by_namespace)
     }
 
-    /// Whether `switch` should grant this permission if the service account lacks it.
+    /// Whether the command `csi-identity switch` should add this RBAC permission to a generated
+    /// role if the service account lacks the permission.
     fn should_grant(&self, need: &Need) -> bool {
         // The upstream sidecars read the same Secrets, and only an administrator should grant
         // access to Secrets.
@@ -197,7 +205,8 @@ impl<'a> PermissionCheck<'a> {
             .any(|verb| self.account.may(verb, need.resource, &need.scope) == Verdict::Allowed)
     }
 
-    /// Returns the namespace of the workload's service account, or fails if that is unknown.
+    /// Returns the namespace of the workload's service account, or fails if the namespace is
+    /// unknown.
     fn account_namespace(&self) -> Result<&'a str, String> {
         match self.stated_namespace {
             Some(namespace) => Ok(namespace),
@@ -282,7 +291,7 @@ fn role_and_binding(
     [role, binding]
 }
 
-/// Describes RBAC rules for the summary, such as `get, list on nodes; patch on events`.
+/// Describes RBAC rules in one line for the user, such as `get, list on nodes; patch on events`.
 fn describe_rules(rules: &VerbsByResource) -> String {
     let mut descriptions = Vec::new();
     for (resource, verbs) in rules {

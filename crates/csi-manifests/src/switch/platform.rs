@@ -1,5 +1,5 @@
-//! Finds the pods that our image cannot serve, because they run on Windows or on another CPU
-//! architecture.
+//! Finds the pods in which the csi-identity image cannot run, because they are meant for Windows or
+//! for a CPU architecture other than amd64 and arm64.
 
 use crate::image::Image;
 use crate::installation::Installation;
@@ -9,13 +9,13 @@ use crate::workload::Workload;
 
 /// The CPU architectures for which csi-identity has images.
 const SUPPORTED_ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
-/// The CPU architectures that have upstream images but no csi-identity image, spelled as in the
-/// names and tags of mirrored images.
+/// The CPU architectures that have upstream sidecar images but no csi-identity image, spelled as in
+/// image names and tags.
 const UNSUPPORTED_ARCHITECTURES: [&str; 7] =
     ["arm", "armhf", "armv7", "ppc64le", "s390x", "riscv64", "loong64"];
 
-/// Returns the reason if our image cannot run on the operating system or CPU architecture that a
-/// workload is meant for.
+/// Returns the reason if the csi-identity image cannot run on the operating system or CPU
+/// architecture that a workload is meant for.
 pub(super) fn unsupported_platform_reason(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -38,9 +38,11 @@ pub(super) fn unsupported_platform_reason(
     ))
 }
 
-/// Returns a warning if a workload selects a CPU architecture for which we have no image.
+/// Returns a warning if a workload may be scheduled to a CPU architecture that has no csi-identity
+/// image.
 ///
-/// The warning is for workloads that also select amd64 or arm64, and are therefore switched.
+/// The warning is for workloads that allow amd64 or arm64 too. Their sidecars are still replaced
+/// with csi-identity.
 pub(super) fn architecture_warning(workload: &Workload<'_>) -> Option<String> {
     let mut architectures = selected_label_values(workload, "arch");
     architectures.retain(|architecture| !SUPPORTED_ARCHITECTURES.contains(architecture));
@@ -90,8 +92,10 @@ fn unsupported_architectures(workload: &Workload<'_>) -> Option<String> {
     Some(selected.join(", "))
 }
 
-/// Returns a CPU architecture of the driver's Linux node pods, if none of these pods can run on
-/// amd64 or arm64. Returns `None` if the driver of `workload` has no Linux node pods.
+/// Returns the CPU architectures that the node pods of the workload's driver require, if none of
+/// its Linux node pods can run on amd64 or arm64.
+///
+/// Returns `None` if one of those pods can, or if the driver has no Linux node pods.
 fn unsupported_architecture_of_node_pods(
     installation: &Installation<'_>,
     workload: &Workload<'_>,

@@ -1,4 +1,8 @@
 //! Replaces the sidecars of one workload, and notes what the user has to know about the workload.
+//!
+//! A container is *switched* if it already has the csi-identity image from `csi-identity switch`.
+//! An *agent* is a container that runs `csi-identity agent`, which can replace several sidecars.
+//! The *notes* are the messages in the summary that the command prints.
 
 use std::collections::BTreeSet;
 
@@ -31,9 +35,11 @@ pub(super) struct PodSwitcher<'a> {
 }
 
 impl<'a> PodSwitcher<'a> {
-    /// Replaces the sidecar containers in `object`, which must be a copy of the workload.
+    /// Replaces the sidecar containers in `object` with csi-identity. `object` must be a copy of
+    /// the workload's manifest.
     ///
-    /// Returns the ConfigMap with the configuration file, if the pod now mounts that file.
+    /// Returns the ConfigMap with csi-identity's configuration file, if the user has passed such a
+    /// file and the pod now mounts it.
     pub(super) fn switch(
         self,
         object: &mut Value,
@@ -70,10 +76,11 @@ impl<'a> PodSwitcher<'a> {
         Ok(Some(config_map))
     }
 
-    /// Builds a new container for each upstream sidecar that can be replaced, and notes why each
-    /// other sidecar stays.
+    /// Builds a csi-identity container for each upstream sidecar of the workload that can be
+    /// replaced. For each other sidecar, adds the reason why it stays unchanged to `notes`.
     ///
-    /// Fails if a replacement depends on an upstream version that is unknown.
+    /// Fails if the correct flags for a new container depend on the version of the old sidecar, and
+    /// that version is unknown.
     fn build_replacements(self, notes: &mut WorkloadNotes) -> Result<Vec<Replacement<'a>>, String> {
         let mut replacements = Vec::new();
         let mut missing_versions = BTreeSet::new();
@@ -129,10 +136,11 @@ impl<'a> PodSwitcher<'a> {
         Ok(replacement)
     }
 
-    /// Returns a copy of each container that an earlier run has switched, with the current image.
+    /// Finds the containers that an earlier run of `csi-identity switch` has already replaced, and
+    /// returns a copy of each with the image that the user has passed to this run.
     ///
-    /// Such a container can be an agent, because earlier releases merged several sidecars into one
-    /// container.
+    /// One of those containers can do the work of several sidecars, because earlier releases of the
+    /// command merged sidecars.
     fn update_switched_containers(self, notes: &mut WorkloadNotes) -> Result<Vec<Value>, String> {
         let image = &self.options.image;
         let mut updated_containers = Vec::new();
@@ -159,11 +167,12 @@ impl<'a> PodSwitcher<'a> {
         Ok(updated_containers)
     }
 
-    /// Returns the name of another container that runs one of an agent's controllers for the same
-    /// driver socket.
+    /// Returns the name of another container in the pod that duplicates the work of
+    /// `agent_container`: both run the same controller, such as the provisioner, for the same CSI
+    /// socket.
     ///
-    /// This happens if a sidecar is still in the pod, although an earlier release of `switch`
-    /// merged the sidecar into the agent.
+    /// Only a container that runs `csi-identity agent` is checked. Earlier releases replaced
+    /// several sidecars with one such container, and an old sidecar can have remained in the pod.
     fn find_duplicate_sidecar(
         self,
         agent_container: &Container<'_>,
@@ -181,13 +190,14 @@ impl<'a> PodSwitcher<'a> {
         Some(duplicate.name)
     }
 
-    /// Whether the user has excluded this container with `--keep`.
+    /// Whether the user has passed this container's name to the flag `--keep`, so that the
+    /// container must stay unchanged.
     fn is_kept(self, container: &Container<'_>) -> bool {
         self.options.keep.iter().any(|name| name == container.name)
     }
 
-    /// Adds notes to the summary about the replaced containers and about the rollout of the
-    /// workload.
+    /// Adds messages for the user to `notes`: which containers get the csi-identity image, and what
+    /// to consider in the rollout of the workload.
     fn note_replacements(self, replacements: &[Replacement<'_>], notes: &mut WorkloadNotes) {
         let workload = self.workload;
         let names: Vec<_> = replacements.iter().map(|replacement| replacement.name).collect();
@@ -212,8 +222,9 @@ impl<'a> PodSwitcher<'a> {
     }
 }
 
-/// Returns the reason if `switch` must leave a whole workload unchanged: our image does not support
-/// its platform, or it runs node pods and `--nodes` is not set.
+/// Returns the reason if the command `csi-identity switch` must leave a whole workload unchanged.
+/// Either csi-identity does not support the workload's platform, or the workload runs node pods and
+/// the user has not passed `--nodes`.
 pub(super) fn reason_to_skip_workload(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
@@ -237,7 +248,8 @@ pub(super) fn containers_mut(pod_spec: &mut Value) -> impl Iterator<Item = &mut 
         .flatten()
 }
 
-/// Returns the job of a sidecar, or the reason why csi-identity cannot replace the sidecar.
+/// Returns the role of a sidecar, such as provisioner, or the reason why csi-identity cannot
+/// replace the sidecar.
 fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
     let Some(&job) = sidecar.jobs.first() else {
         return Err("csi-identity has no replacement for this sidecar");
@@ -256,7 +268,7 @@ fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
 }
 
 /// Whether a workload runs a driver's node pods: it is a DaemonSet, belongs to a DaemonSet, or has
-/// a registrar.
+/// a node-driver-registrar container.
 fn is_node_pod(workload: &Workload<'_>) -> bool {
     let owners = entries(&workload.object["metadata"]["ownerReferences"]);
     workload.object["kind"] == "DaemonSet"
@@ -264,9 +276,10 @@ fn is_node_pod(workload: &Workload<'_>) -> bool {
         || workload.doing(Job::Registrar).next().is_some()
 }
 
-/// Adds instructions to the summary for a workload that comes from `kubectl get`.
+/// Adds instructions for the user about a workload whose manifest comes from `kubectl get`.
 ///
-/// Helm, a GitOps tool or an operator probably manages such a workload, and would undo our changes.
+/// Helm, a GitOps tool or an operator probably manages that workload, and would undo the
+/// replacement of its sidecars.
 fn note_exported_workload(
     workload: &Workload<'_>,
     replacements: &[Replacement<'_>],

@@ -1,4 +1,5 @@
-//! Builds the container that replaces one sidecar, if our image supports that sidecar's settings.
+//! Builds the container that replaces one sidecar, if the csi-identity image (*our image*) supports
+//! that sidecar's settings.
 
 use serde_json::{Value, json};
 
@@ -14,21 +15,22 @@ use crate::workload::{Container, Workload};
 
 /// The csi-identity container that replaces one upstream sidecar.
 pub(super) struct Replacement<'a> {
-    /// The name of the container, which does not change.
+    /// The name of the sidecar container, which stays the same when csi-identity replaces the
+    /// sidecar.
     pub(super) name: &'a str,
     pub(super) job: Job,
     /// The manifest of the new container, which keeps the `args` of the old container.
     pub(super) spec: Value,
-    /// The agent flags that the sidecar's arguments translate to. A value that the manifests do not
-    /// show stays a `$(VARIABLE)` reference.
+    /// The sidecar's arguments, converted to flags for the command `csi-identity agent`. A
+    /// `$(VARIABLE)` reference stays unexpanded if the manifests do not show its value.
     translation: Translation,
-    /// The notes about this container for the summary.
+    /// The messages for the user about the replacement of this container.
     pub(super) notes: WorkloadNotes,
 }
 
-/// The reason why `switch` does not replace a sidecar.
+/// The reason why the command `csi-identity switch` does not replace a sidecar.
 pub(super) enum ReplacementError {
-    /// The sidecar stays unchanged, and the summary shows this reason.
+    /// The sidecar stays unchanged, and the user is shown this reason.
     Stays(String),
     /// The upstream version of the sidecar is unknown, so the user must pass `--sidecar-version`.
     NeedsVersion(Job),
@@ -41,9 +43,10 @@ impl<T: Into<String>> From<T> for ReplacementError {
 }
 
 impl<'a> Replacement<'a> {
-    /// Copies the container of a sidecar, and gives the copy our image and command.
+    /// Copies the container of an upstream sidecar, and gives the copy the image and the `command`
+    /// of csi-identity.
     ///
-    /// Fails with the reason if the sidecar has a setting that our image does not support.
+    /// Fails with the reason if the sidecar has a setting that csi-identity does not support.
     pub(super) fn new(
         workload: &Workload<'a>,
         container: &Container<'a>,
@@ -80,12 +83,14 @@ impl<'a> Replacement<'a> {
         Ok(Self { name, job, spec, translation, notes })
     }
 
-    /// Adds flags to the `command` that give our image the defaults of the old sidecar version.
+    /// Adds flags to the new container's `command`, so that csi-identity uses the same defaults as
+    /// the replaced `version` of the upstream sidecar.
     ///
-    /// The added flags precede the sidecar's own `flags`. The own flags therefore override the
-    /// defaults, even if the chart's values change later.
+    /// The added flags come before the sidecar's existing `flags`. The existing flags therefore
+    /// take precedence, even if they are changed later through Helm values.
     ///
-    /// Fails if the version is unknown and the sidecar relies on a default that has changed.
+    /// Fails if `version` is `None` and the sidecar relies on a default that differs between
+    /// versions.
     pub(super) fn keep_old_defaults(
         &mut self,
         version: Option<Version>,
@@ -120,8 +125,8 @@ impl<'a> Replacement<'a> {
             && !self.translation.is_on("node-deployment")
     }
 
-    /// Inserts arguments into the `command`, directly after the binary. An argument that the
-    /// command already has is skipped.
+    /// Inserts arguments into the new container's `command`, directly after the binary. An argument
+    /// that the command already has is skipped.
     fn insert_after_binary(&mut self, arguments: Vec<String>) {
         let mut command = entries(&self.spec["command"]).to_vec();
         let mut arguments: Vec<_> = arguments.into_iter().map(Value::from).collect();
@@ -130,8 +135,8 @@ impl<'a> Replacement<'a> {
         self.spec["command"] = command.into();
     }
 
-    /// Adds notes to the summary if our image may behave differently from the old sidecar version,
-    /// in a way that no flag corrects.
+    /// Adds messages for the user if csi-identity may behave differently from the replaced
+    /// `version` of the upstream sidecar, and no added flag corrects the difference.
     fn note_version_differences(&mut self, version: Version, flags: &Flags) {
         let name = self.name;
         let recovery_gate = "RecoverVolumeExpansionFailure";
@@ -151,9 +156,10 @@ impl<'a> Replacement<'a> {
     }
 }
 
-/// Translates the arguments of a sidecar container as our image will translate them at startup.
+/// Converts the arguments of a sidecar container to flags for `csi-identity agent`, in the same way
+/// as the csi-identity image will when it starts.
 ///
-/// Fails with the reason if our image would reject the arguments.
+/// Fails with the reason if csi-identity would reject the arguments.
 fn translate_arguments(
     job: Job,
     spec: &Value,
@@ -191,8 +197,8 @@ fn translate_arguments(
     Ok(translation)
 }
 
-/// Fails if a controller has a feature gate that is hidden, unknown, or set to an unsupported
-/// value.
+/// Fails if a controller sidecar sets a feature gate that csi-identity does not know, or sets a
+/// gate to an unsupported value. Also fails if the feature gates cannot be read from the manifests.
 fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
     if !job.is_controller() {
         return Ok(());
@@ -214,8 +220,8 @@ fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
     Ok(())
 }
 
-/// Fails if a container has `runAsNonRoot` without `runAsUser`. The kubelet would not start our
-/// image then, because the image's user is root.
+/// Fails if a container has `runAsNonRoot` without `runAsUser`. The kubelet would then refuse to
+/// start the csi-identity image, whose default user is root.
 fn check_run_as_user(workload: &Workload<'_>, container: &Value) -> Result<(), &'static str> {
     // The security context of the container overrides the security context of the pod.
     let security_setting = |field: &str| {
@@ -229,9 +235,11 @@ fn check_run_as_user(workload: &Workload<'_>, container: &Value) -> Result<(), &
     Ok(())
 }
 
-/// Fails if a probe or lifecycle hook of a container runs a binary that our image lacks.
+/// Fails if a probe or lifecycle hook of a container runs a binary that the csi-identity image
+/// lacks.
 ///
-/// The usual `preStop` hook, which only deletes the registration socket, is removed instead.
+/// A `preStop` hook that only deletes the kubelet registration socket is removed from the container
+/// instead, because csi-identity deletes that socket itself.
 fn check_probes_and_hooks(container: &mut Value, notes: &mut WorkloadNotes) -> Result<(), String> {
     for action in [
         "livenessProbe",

@@ -1,33 +1,36 @@
-//! Formats the summary of `switch`, with the notes that need the user's attention first.
+//! Formats the summary that the command `csi-identity switch` prints, with the notes that need the
+//! user's attention first.
 
-/// The lines that the summary of `switch` shows about one workload, by section.
+/// The messages about one workload in the report that `csi-identity switch` prints, by section.
 #[derive(Default)]
 pub(super) struct WorkloadNotes {
-    /// The notes about steps that the user has to take or check.
+    /// The messages about steps that the user has to take or check after the sidecars are replaced.
     pub(super) actions: Vec<String>,
-    /// The notes about what stays unchanged, such as a sidecar and the reason why it stays.
+    /// The messages about what stays unchanged, such as a sidecar that cannot be replaced, with the
+    /// reason.
     pub(super) unchanged: Vec<String>,
-    /// The notes about the changes that `switch` has made.
+    /// The messages about the changes that `csi-identity switch` has made to the workload.
     pub(super) changes: Vec<String>,
 }
 
-/// The title and the notes of one workload in the summary.
+/// The heading and the messages for one workload in the report that `csi-identity switch` prints.
 pub(super) struct WorkloadSummary {
-    /// The heading above the workload's notes, such as `Deployment/csi-controller`.
+    /// The heading above the messages about a workload, such as `Deployment/csi-controller`.
     pub(super) title: String,
     pub(super) notes: WorkloadNotes,
 }
 
-/// The report that tells the user what `switch` has changed, and what the user has to do.
+/// The report that tells the user what the command `csi-identity switch` has changed, and what the
+/// user still has to do.
 pub(super) struct Summary {
-    /// The notes that concern the options or the whole input, and not one workload.
+    /// The messages that concern the command-line options or the whole input, and not one workload.
     pub(super) general: Vec<String>,
     pub(super) workloads: Vec<WorkloadSummary>,
 }
 
 impl Summary {
-    /// Returns the lines to print: the general notes, the required actions, what has not changed,
-    /// and the changes.
+    /// Returns the lines of the report for the user: first the general messages, and then the
+    /// sections "Needs action", "Not changed" and "Changed".
     pub(super) fn lines(&self) -> Vec<String> {
         [
             self.general.clone(),
@@ -38,9 +41,10 @@ impl Summary {
         .concat()
     }
 
-    /// Formats one section of the summary: the heading, and the selected notes of each workload.
+    /// Formats one section of the report for the user: `heading`, followed by the messages that
+    /// `select_notes` picks for each workload.
     ///
-    /// A section without notes has no lines, not even a heading.
+    /// A section without messages has no lines, not even a heading.
     fn section(&self, heading: &str, select_notes: fn(&WorkloadNotes) -> &[String]) -> Vec<String> {
         let mut lines = Vec::new();
         for WorkloadSummary { title, notes } in &self.workloads {

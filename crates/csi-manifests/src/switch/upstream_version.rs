@@ -1,5 +1,5 @@
-//! Finds the upstream version of a sidecar, and the flags that give our image the defaults of that
-//! version.
+//! Finds the upstream version of a sidecar, and the flags that give the csi-identity image the
+//! defaults of that version.
 
 use super::Options;
 use crate::flags::Flags;
@@ -16,7 +16,8 @@ pub(super) struct FlagDefault {
 
 /// Returns the upstream version of a sidecar, from `--sidecar-version` or else from the image tag.
 ///
-/// Returns `None` if the tag may be something else, such as the version of a vendor's product.
+/// Returns `None` if the flag is not given and the tag may not be the sidecar's version. For
+/// example, the tag can be the version of a vendor's product.
 ///
 /// # Errors
 ///
@@ -41,7 +42,8 @@ pub(super) fn find_upstream_version(
     Err(reason)
 }
 
-/// Returns the defaults of an upstream sidecar version that differ from the defaults of our image.
+/// Returns the flag defaults of an upstream sidecar version that differ from the defaults of
+/// csi-identity.
 pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<FlagDefault> {
     let mut defaults = Vec::new();
     for flag in Flag::of(job) {
@@ -54,12 +56,14 @@ pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<FlagDefault> {
     defaults
 }
 
-/// Whether a sidecar leaves a flag or feature gate unset whose default differs between versions.
+/// Whether the sidecar relies on a default that differs between its versions: `flags` does not set
+/// a flag or feature gate whose default has changed.
 pub(super) fn defaults_depend_on_version(job: Job, flags: &Flags) -> bool {
     Flag::of(job).any(|flag| flag.earlier_default.is_some() && !flags.sets(flag))
 }
 
-/// Formats defaults as command-line arguments. All feature gates share one `--feature-gates`.
+/// Formats flags with their default values as command-line arguments. All feature gates share one
+/// `--feature-gates` argument.
 pub(super) fn to_arguments(defaults: &[FlagDefault]) -> Vec<String> {
     let mut arguments = Vec::new();
     let mut gates = Vec::new();
@@ -75,10 +79,11 @@ pub(super) fn to_arguments(defaults: &[FlagDefault]) -> Vec<String> {
     arguments
 }
 
-/// Returns the upstream version that a sidecar's image tag shows, or `None` if the tag may have
-/// another meaning.
+/// Returns the version of the upstream sidecar according to the container's image tag, or `None` if
+/// the tag may not be a sidecar version.
 ///
-/// A csi-identity image counts as the newest known version, because it has that version's defaults.
+/// For a csi-identity image, the result is the newest known sidecar version, because csi-identity
+/// has the defaults of that version.
 fn version_from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Version> {
     let image = container.image;
     let (_, newest) = sidecar.jobs[0].known_versions();
