@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_boolean_flag_does_not_take_the_next_word_as_its_value() {
+    fn a_boolean_sidecar_flag_does_not_take_the_next_argument_as_its_value() {
         let line = "--leader-election false --csi-address=/csi/csi.sock";
         assert_eq!(parse_line(line, Syntax::Go).switch("leader-election", false), Some(true));
         assert_eq!(parse_line(line, Syntax::Go).get("csi-address"), Setting::Absent);
@@ -212,7 +212,8 @@ mod tests {
     }
 
     #[test]
-    fn a_feature_gate_has_its_last_value_and_is_unknown_if_arguments_are_hidden() {
+    fn the_last_setting_of_a_feature_gate_wins_and_an_unresolvable_argument_makes_the_gate_unknown()
+    {
         for (line, expected) in [
             ("--v=2", Some(true)),
             ("--feature-gates=Topology=false --feature-gates=Other=true", Some(false)),
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn variable_references_are_expanded_by_the_rules_of_the_kubelet() {
+    fn env_variable_references_in_container_arguments_are_expanded_as_the_kubelet_does() {
         let variables = BTreeMap::from([("A", "x".to_owned())]);
         for (text, expected) in
             [("$(A)/$(A)", "x/x"), ("$$(A)", "$(A)"), ("$(B)", "$(B)"), ("$A $(A", "$A $(A")]
@@ -240,7 +241,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_repeated_flag_has_its_last_value_with_any_dashes_and_separator(
+        fn the_last_value_of_a_repeated_flag_wins_with_one_or_two_dashes_and_with_equals_sign_or_space(
             flags in prop::collection::vec(("[abc]", "-[1-9]|[a-z/=é]{1,5}", "--?", "[= ]"), 1..8)
         ) {
             let words = flags.iter().map(|(name, value, dashes, separator)| {
@@ -255,7 +256,7 @@ mod tests {
         }
 
         #[test]
-        fn doubling_each_dollar_sign_prevents_variable_expansion(text in "[$()Aé]{0,12}") {
+        fn doubling_each_dollar_sign_in_a_container_argument_prevents_variable_expansion(text in "[$()Aé]{0,12}") {
             let variables = BTreeMap::from([("A", "x".to_owned())]);
             prop_assert_eq!(expand(&text.replace('$', "$$"), &variables, true), text);
         }

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_tag_without_exactly_three_numbers_gives_no_version() {
+    fn an_image_tag_without_major_minor_and_patch_number_is_not_parsed_as_a_version() {
         for tag in ["", ":latest", ":canary", ":v4.14", ":v1.2.3.4", ":v1.2.x", "@sha256:12"] {
             let reference = format!("mirror:5000/csi-attacher{tag}");
             let image = Image::parse(&reference);
@@ -124,7 +124,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn sidecar_and_version_are_recognized_in_a_mirrored_image_name(
+        fn a_sidecar_and_its_version_are_recognized_in_an_image_that_a_mirror_registry_has_renamed(
             registry in "([a-z.]{1,9}(:[0-9]{2,4})?/([a-z]{1,5}/){0,2})?(mirrored-sig-storage-|google_containers_)?",
             platform in "(-linux)?(-arm64|-rhel9)?",
             version in (0..20u32, 0..20u32, 0..20u32),

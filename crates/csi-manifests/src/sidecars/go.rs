@@ -157,7 +157,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn a_go_duration_is_the_sum_of_its_hours_minutes_and_milliseconds(
+        fn a_duration_in_go_syntax_parses_to_the_sum_of_its_hours_minutes_and_milliseconds(
             hours in 0..999_u64,
             minutes in 0..999_u64,
             millis in 0..999_u64,
@@ -172,7 +172,7 @@ mod tests {
         }
 
         #[test]
-        fn the_agent_parses_a_normalized_duration_to_the_same_value(
+        fn converting_a_duration_from_go_syntax_to_csi_identity_syntax_keeps_its_length_of_time(
             micros in 0..1_u64 << 32,
             hours in 0..9999_u64,
         ) {
@@ -183,7 +183,7 @@ mod tests {
         }
 
         #[test]
-        fn signed_integers_parse_in_decimal_hex_octal_and_binary(number in 0..i64::MAX) {
+        fn signed_integers_in_go_syntax_parse_in_decimal_hex_octal_and_binary(number in 0..i64::MAX) {
             let spellings = [
                 format!("{number}"),
                 format!("0X_{number:X}"),
@@ -198,7 +198,7 @@ mod tests {
         }
 
         #[test]
-        fn text_with_an_invalid_character_is_neither_duration_nor_integer(
+        fn a_flag_value_with_an_invalid_character_parses_neither_as_a_go_duration_nor_as_an_integer(
             text in "[-+0-9.hmsµx_]{0,30}[ :zé][0-9hms]{0,4}"
         ) {
             prop_assert_eq!((parse_duration(&text), parse_integer(&text)), (None, None));
