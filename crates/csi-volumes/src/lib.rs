@@ -10,7 +10,7 @@
 //! use csi_volumes::{Call, ControllerService, Kind, NewVolume, Volume, Volumes};
 //!
 //! # mod array {
-//! #     pub async fn choose_size(_: &str) -> std::io::Result<Option<u64>> { Ok(None) }
+//! #     pub async fn size(_: &str) -> std::io::Result<Option<u64>> { Ok(None) }
 //! #     pub async fn create(_: &str, _: u64, _: bool) -> std::io::Result<()> { Ok(()) }
 //! #     pub async fn delete(_: &str) -> std::io::Result<()> { Ok(()) }
 //! # }
