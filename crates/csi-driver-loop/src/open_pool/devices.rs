@@ -30,7 +30,7 @@ use tonic::Status;
 
 use super::OpenPool;
 use super::copy::data_bytes;
-use super::index::AttachState;
+use super::index::{AttachState, LastWriter};
 use crate::disk_check::observation::DiskObservation;
 use crate::host_mounts::PinnedPath;
 use crate::images::{Image, ImageKind, ImageState};
@@ -98,7 +98,10 @@ impl OpenPool {
         if let Err(error) = self.update_attach_state(volume).and_then(|()| self.commit()) {
             tracing::debug!(volume, error = error.message(), "cannot record the release");
         }
-        if let Ok(Some(image)) = self.images(ImageKind::Volume).get(volume) {
+        // The kubelet also unstages a volume whose mount was refused during a restore.
+        if self.index.last_writer(ImageKind::Volume, volume) == LastWriter::DriverOrPod
+            && let Ok(Some(image)) = self.images(ImageKind::Volume).get(volume)
+        {
             self.index.set_released_data_bytes(volume, data_bytes(&image).unwrap_or(0));
         }
         Ok(())

@@ -236,9 +236,14 @@ impl ImageIndex {
             let modified = image.entry.as_ref().map(|entry| entry.modified.seconds);
             let has_changed =
                 matches!(recorded, Some(ImageState::Idle(_, time)) if Some(*time) != modified);
-            image.is_rewritten = record.is_some_and(|record| {
-                record.missing.contains_key(&record_key) || record.rewritten.contains(&record_key)
-            });
+            let was_replaced = match record.and_then(|record| record.missing.get(&record_key)) {
+                // An image also counts as missing if only its metadata file is gone.
+                Some(ImageState::Idle(_, time)) => Some(*time) != modified,
+                Some(_) => true,
+                None => false,
+            };
+            image.is_rewritten =
+                was_replaced || record.is_some_and(|record| record.rewritten.contains(&record_key));
             if !image.is_rewritten && !has_changed {
                 image.mark_own_write();
             }
