@@ -204,6 +204,15 @@ impl From<Status> for CallError {
     }
 }
 
+/// Returns whether a gRPC error code is *final*. After a final error from CreateVolume or
+/// CreateSnapshot, Kubernetes assumes that the driver has created nothing.
+///
+/// Every code is final except CANCELLED, DEADLINE_EXCEEDED, UNAVAILABLE and ABORTED. After one of
+/// these four codes, Kubernetes retries the call even if the PVC or VolumeSnapshot is deleted.
+pub fn is_final_code(code: Code) -> bool {
+    !matches!(code, Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable | Code::Aborted)
+}
+
 /// Returns the name of a gRPC code as the CSI specification writes it, such as
 /// `FAILED_PRECONDITION`.
 #[doc(hidden)]

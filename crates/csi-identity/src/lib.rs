@@ -153,7 +153,7 @@ pub use backoff::Backoff;
 pub use checks::{Check, Checks, OnFailure};
 #[cfg(feature = "clap")]
 pub use clap;
-pub use client::{CallError, Client, code_name};
+pub use client::{CallError, Client, code_name, is_final_code};
 pub use csi_proto as proto;
 pub use error::{Error, InvalidValue};
 pub use files::read_limited;

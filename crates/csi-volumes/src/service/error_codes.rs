@@ -9,8 +9,7 @@ use tonic::{Code, Status};
 /// DEADLINE_EXCEEDED, UNAVAILABLE and ABORTED. After a final error, Kubernetes assumes that nothing
 /// was created, and stops retrying if the PVC or VolumeSnapshot is deleted.
 pub(super) fn is_final(error: &Status) -> bool {
-    use Code::*;
-    !matches!(error.code(), Cancelled | DeadlineExceeded | Unavailable | Aborted)
+    csi_identity::is_final_code(error.code())
 }
 
 /// Returns whether an error proves that the backend refused the request and changed nothing.

@@ -100,10 +100,7 @@ impl CaseError {
     /// Whether the error is a final gRPC error, after which Kubernetes assumes that the call had no
     /// effect.
     pub(super) fn is_final(&self) -> bool {
-        use Code::*;
-        self.code().is_some_and(|code| {
-            !matches!(code, Cancelled | DeadlineExceeded | Unavailable | Aborted)
-        })
+        self.code().is_some_and(csi_identity::is_final_code)
     }
 
     /// Whether the driver has rejected the request, so that other parameters or secrets might have
