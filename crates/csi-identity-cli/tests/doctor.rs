@@ -237,6 +237,7 @@ fn doctor_command_reports_that_all_inotify_instances_are_in_use() {
         .args(["--user", "--map-root-user", "sh", "-c", limit_inotify, "sh"])
         .arg(binary_path())
         .args(["doctor", "--root", &host.path("")])
+        .env("KUBECONFIG", host.path("/kubeconfig"))
         .output()
         .unwrap();
     let report = String::from_utf8(output.stdout).unwrap();
