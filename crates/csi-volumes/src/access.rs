@@ -33,7 +33,8 @@ impl Access {
     }
 }
 
-/// Returns the access for a directory volume that one node writes to. Use it in a unit test.
+/// Returns the default `Access` for unit tests: one node may write, and the volume is a directory
+/// without mount options.
 impl Default for Access {
     fn default() -> Self {
         Self {

@@ -61,9 +61,10 @@ impl Call {
         self.timeout.saturating_sub(self.start.elapsed())
     }
 
-    /// Runs `work`, which may take long or must not be interrupted, such as copying data. During
-    /// `work`, the service neither cancels the driver's method nor reports the method as stuck, and
-    /// the volume stays locked.
+    /// Runs `work` and protects it from the timeouts of the Controller service. Use it inside a
+    /// driver method for a step that may take long or must not be interrupted, such as copying
+    /// data. During `work`, the service neither cancels the driver's method nor reports the method
+    /// as stuck, and the volume stays locked.
     ///
     /// The driver's process can still be killed.
     pub async fn uninterrupted<T>(&self, work: impl Future<Output = T>) -> T {
@@ -103,9 +104,10 @@ impl Call {
         PollBackoff { call: self, next: FIRST_POLL_INTERVAL }
     }
 
-    /// Sleeps until `timeout` has passed since `start`. The timeout starts again whenever the
-    /// driver has run work inside [`Call::uninterrupted`], so this method never returns during that
-    /// work.
+    /// Sleeps until `timeout` has passed since `start`, to detect a driver method that hangs.
+    ///
+    /// While the driver runs a protected step in [`Call::uninterrupted`], this method never
+    /// returns. The timeout starts again when that step ends.
     pub(crate) async fn sleep_until_overdue(&self, start: Instant, timeout: Duration) {
         let mut timer_start = start;
         loop {

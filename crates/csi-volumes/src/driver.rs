@@ -4,7 +4,8 @@
 //! *The service* is the [`ControllerService`](crate::ControllerService) that calls these methods,
 //! and *the backend* is the storage system. A *lookup* is a method that only reads. The *creating
 //! method* is `create_volume`, `clone_volume`, `restore_snapshot` or `create_snapshot`. Storage is
-//! *remote* if the driver has declared it as behind an API, with [`Remote`](crate::Remote).
+//! *remote* if the driver has declared, with [`Remote`](crate::Remote), that it is managed through
+//! a slow network API, as in a cloud.
 
 use std::collections::HashMap;
 
@@ -21,7 +22,7 @@ use crate::{Access, Call, NewSnapshot, NewVolume, Snapshot, Space, Volume};
 ///
 /// The service cancels a read-only method (a *lookup*) at the [deadline](Call::deadline) of its
 /// gRPC call. The service cancels a method that changes something only if the driver has declared
-/// its storage as behind an API, with [`Remote`](crate::Remote).
+/// [remote storage](crate::Remote), such as a cloud.
 ///
 /// # Interrupted calls
 ///
@@ -89,10 +90,10 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Returns the volume with this ID, or `None` if it does not exist. Must not change anything.
     ///
-    /// Return `None` only if you are sure, because DeleteVolume then succeeds. An ID can be any
-    /// string. Return the same values that `create_volume` has returned for the volume, also after
-    /// a restart. The service needs the size and the [origin](Volume::origin) to refuse a
-    /// conflicting request for an existing name.
+    /// Return `None` only if you are sure, because DeleteVolume then succeeds without deleting
+    /// anything. An ID can be any string. Return the same values that `create_volume` has returned
+    /// for the volume, also after a restart. The service needs the size and the
+    /// [origin](Volume::origin) to refuse a conflicting request for an existing name.
     ///
     /// # Errors
     ///
@@ -150,8 +151,8 @@ pub trait Volumes: Send + Sync + 'static {
     /// depends on the StorageClass parameters or on the topology.
     ///
     /// A retried CreateVolume can have other [`topologies`](NewVolume::topologies), so search all
-    /// zones if names are unique only within a zone. For a clone or restore, `new.size` is not
-    /// final yet.
+    /// zones if names are unique only within a zone. Do not rely on `new.size` for a clone or
+    /// restore, because the service may still raise it to the size of the source.
     ///
     /// # Errors
     ///
@@ -197,8 +198,9 @@ pub trait Expansion: Volumes {
     /// a disk, the Node service then grows the filesystem.
     ///
     /// `size` is never less than `volume.size`. The two sizes can be equal in a retry, so that you
-    /// can finish an interrupted expansion. For storage behind an API ([`Remote`](crate::Remote)),
-    /// the service does not call this method with equal sizes.
+    /// can finish an interrupted expansion. If the driver has declared [remote
+    /// storage](crate::Remote), such as a cloud, the service does not call this method with equal
+    /// sizes.
     ///
     /// # Errors
     ///
@@ -226,7 +228,8 @@ pub trait Snapshots: Volumes {
     async fn find_snapshot(&self, id: &str, call: &Call) -> Result<Option<Snapshot>, Status>;
 
     /// Takes a snapshot of the volume `source`. If the backend works in the background, do not
-    /// wait, but return [`Snapshot::pending`] or [`Snapshot::uploading`].
+    /// wait. Return [`Snapshot::pending`] until the snapshot's point in time is fixed, and then
+    /// [`Snapshot::uploading`] until the snapshot is ready to use.
     ///
     /// If a snapshot cannot outlive its volume, let [`Volumes::delete_volume`] return
     /// FAILED_PRECONDITION while the volume has snapshots.
@@ -329,8 +332,8 @@ pub trait Attachment: Volumes {
     /// `volume.context` includes the `volumeAttributes` of the PV. By default, the service calls
     /// this method even if the volume is already attached to the node.
     ///
-    /// If the driver has called [`ControllerService::remote`](crate::ControllerService::remote),
-    /// the service skips this method for an existing attachment. In that case, return an empty map
+    /// If the driver has declared [remote storage](crate::Remote), such as a cloud, the service
+    /// skips this method for an existing attachment. Such a driver must always return an empty map
     /// here, and return any publish context from [`publish_context`](Self::publish_context).
     ///
     /// # Errors
@@ -346,8 +349,8 @@ pub trait Attachment: Volumes {
     ) -> Result<HashMap<String, String>, Status>;
 
     /// Detaches a volume from a node. The service skips this method if the volume is attached only
-    /// to other nodes. For storage behind an API ([`Remote`](crate::Remote)), the service also
-    /// skips the method if the volume is not attached at all.
+    /// to other nodes. If the driver has declared [remote storage](crate::Remote), such as a cloud,
+    /// the service also skips the method if the volume is not attached at all.
     ///
     /// Normally the service first waits until the backend has stopped changing the volume. But if
     /// the volume stays [busy](Volume::busy) for half of the gRPC timeout and is reported as
@@ -386,8 +389,11 @@ pub trait Attachment: Volumes {
     }
 
     /// Returns the publish context, such as the device path, of a volume that is attached to the
-    /// node. The service calls this method only for storage behind an API
-    /// ([`Remote`](crate::Remote)), at the end of every ControllerPublishVolume, including retries.
+    /// node.
+    ///
+    /// The service calls this method only if the driver has declared [remote
+    /// storage](crate::Remote), such as a cloud. It then calls the method at the end of every
+    /// ControllerPublishVolume, including retries.
     ///
     /// # Errors
     ///

@@ -114,8 +114,8 @@ impl Kind {
     }
 
     /// Chooses the size in bytes for a volume. The size is within the requested `range` and the
-    /// driver's size limits, and is at least `content_size`. Fails with OUT_OF_RANGE if no size
-    /// fits.
+    /// driver's size limits. It is also at least `content_size`, the bytes that the volume's
+    /// content needs. Fails with OUT_OF_RANGE if no size fits.
     pub(crate) fn choose_size(&self, range: SizeRange, content_size: u64) -> Result<u64, Status> {
         let limit = range.limit.min(self.max);
         let wanted = if range.required == 0 {

@@ -1,6 +1,7 @@
-//! Defines the settings for storage behind an API, and converts HTTP errors to gRPC errors.
+//! Defines the settings for remote storage, and converts HTTP errors to gRPC errors.
 //!
-//! Such storage is called *remote*. Its *lag* is the longest delay until the API shows a change.
+//! *Remote* storage is managed through a slow network API, as in a cloud. Its *lag* is the longest
+//! delay until the API shows a change.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use tonic::{Code, Status};
 /// The maximum number of bytes of an HTTP response body that are copied into an error message.
 const MAX_BODY_BYTES: usize = 512;
 
-/// The settings for *remote* storage, which is storage behind an API, such as a cloud. Pass them to
-/// [`ControllerService::remote`](crate::ControllerService::remote).
+/// The settings for *remote* storage: storage that the driver manages through a slow network API,
+/// as in a cloud. Pass them to [`ControllerService::remote`](crate::ControllerService::remote).
 ///
 /// Each method of the driver then only sends its API request. The Controller service does the rest:
 ///
@@ -70,12 +71,13 @@ impl Remote {
     /// default is 10 s.
     ///
     /// If the outcome of a change is unknown, the next gRPC call for that volume first waits this
-    /// long. The first calls of a process also wait, because another process may have made changes.
+    /// long. The first gRPC calls after the driver's start also wait, because the previous driver
+    /// process may have made changes.
     ///
     /// During this delay, a read may return an older state than the previous read. The service
-    /// repeats a read that contradicts one of its own changes. So a change that undoes another
-    /// change, such as an attach right after a detach from the same node, ends only after the
-    /// delay.
+    /// therefore repeats each read that contradicts one of its own recent changes. For example,
+    /// after a detach it distrusts every read that shows the volume on that node. An immediate
+    /// attach to the same node can thus be confirmed only after the delay.
     pub fn lag(mut self, lag: Duration) -> Self {
         self.lag = lag;
         self

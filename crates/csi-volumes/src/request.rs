@@ -38,9 +38,9 @@ pub struct NewVolume<P = ()> {
     pub unfinished: Option<Volume>,
     /// A UUID to send to a backend that recognizes a retried create request by a token.
     ///
-    /// The token is derived from the volume name, so it stays the same after a restart. If the
-    /// backend refuses the token, or if the volume is deleted, the service changes to a random
-    /// token, which is lost in a restart.
+    /// The token is derived from the volume name, so it stays the same after a restart of the
+    /// driver. But a token cannot be reused after the backend has refused its request, or after its
+    /// volume was deleted. The service then uses a random token, which it forgets in a restart.
     pub idempotency_token: String,
 }
 

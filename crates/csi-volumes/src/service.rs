@@ -3,9 +3,10 @@
 //!
 //! The module `grpc` lists the handlers of all gRPC calls, and `objects` has the code that they
 //! share. In all modules of the service, a *lookup* reads from the storage backend through the
-//! driver, and a *change* writes to the backend. Storage is *remote* if the driver has declared it
-//! as behind an API, and its *lag* is the longest delay until lookups show a change. A volume is
-//! *busy* while the backend is changing it, and *idle* otherwise.
+//! driver, and a *change* writes to the backend. Storage is *remote* if the driver has called
+//! [`ControllerService::remote`], as the driver of a cloud does. The *lag* of remote storage is the
+//! longest delay until lookups show a change. A volume is *busy* while the backend is changing it,
+//! and *idle* otherwise.
 
 mod attachment;
 mod attempt;
@@ -128,7 +129,8 @@ pub struct ControllerService<V: Volumes> {
     /// The settings that the plugin shares with its services, such as the volume locks and the
     /// local topology.
     declared: Declared,
-    /// The settings for storage behind an API, or `None` if the driver has not called `remote`.
+    /// The timeouts and other settings for storage with a slow network API, such as a cloud. `None`
+    /// if the driver has not declared such storage with [`ControllerService::remote`].
     remote: Option<Remote>,
     supervisor: MethodSupervisor,
     unconfirmed: UnconfirmedChanges,
@@ -136,8 +138,8 @@ pub struct ControllerService<V: Volumes> {
     names: NameRecords,
     attachment_state: AttachmentState,
     list_cache: VolumeListCache,
-    /// The driver as an implementation of [`Expansion`], if that capability is enabled. The fields
-    /// below work in the same way for the other optional capabilities.
+    /// The driver as an implementation of [`Expansion`], or `None` if the driver has not enabled
+    /// volume expansion.
     expansion: Option<Arc<dyn Expansion<Parameters = V::Parameters>>>,
     snapshots: Option<Arc<dyn DynSnapshots<V>>>,
     clones: Option<Arc<dyn Clones<Parameters = V::Parameters>>>,
@@ -174,8 +176,9 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Declares that the storage is behind an API that can be slow, show changes late, and hang.
-    /// The service then waits for each change and cancels requests that hang; see [`Remote`].
+    /// Declares *remote* storage: storage that the driver manages through a network API, as in a
+    /// cloud. Such an API can be slow, show changes late, and hang. The service then waits for each
+    /// change and cancels requests that hang; see [`Remote`].
     pub fn remote(mut self, remote: Remote) -> Self {
         self.supervisor.time_limit = Some(remote.time_limit);
         self.unconfirmed = UnconfirmedChanges::new(remote.lag);
@@ -283,8 +286,10 @@ impl<V: Volumes> ControllerService<V> {
             .collect()
     }
 
-    /// Returns whether the plugin's Node service has `capability`. Only a Node service that the
-    /// driver has written itself declares its capabilities. In all other cases, the result is true.
+    /// Returns whether the plugin's Node service has `capability`.
+    ///
+    /// The capabilities are known only if the driver has written its own Node service. For any
+    /// other plugin, this method assumes that the capability exists, and returns true.
     fn node_service_supports(&self, capability: NodeCapability) -> bool {
         self.declared
             .node_capabilities

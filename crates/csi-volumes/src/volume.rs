@@ -78,9 +78,9 @@ impl Volume {
     /// reason, and the next attempt creates another volume. Never use it for a volume that may have
     /// data.
     ///
-    /// For storage behind an API ([`Remote`](crate::Remote)), the service deletes the volume only
-    /// if this process has requested its creation or has seen it half-created. Otherwise the error
-    /// asks the administrator to delete the volume.
+    /// If the driver has declared [remote storage](crate::Remote), such as a cloud, the service
+    /// deletes the volume only if this process has requested its creation or has seen it
+    /// half-created. Otherwise the error asks the administrator to delete the volume.
     pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
@@ -242,7 +242,8 @@ pub struct Snapshot {
     pub created: SystemTime,
     /// Whether the content is complete, so that the snapshot may be restored.
     pub is_finished: bool,
-    /// Whether the snapshot's point in time is fixed, but the snapshot cannot be restored yet.
+    /// Whether the snapshot's point in time is fixed, but the backend is still copying (uploading)
+    /// its data, so that the snapshot cannot be restored yet.
     pub(crate) is_uploading: bool,
     /// Whether the backend has not yet fixed the snapshot's point in time, or is deleting the
     /// snapshot.
@@ -268,9 +269,10 @@ impl Snapshot {
         }
     }
 
-    /// Describes a snapshot whose point in time is fixed, but that cannot be restored yet.
-    /// CreateSnapshot returns it with `ready_to_use: false`, and the application may then write to
-    /// the volume again.
+    /// Describes a snapshot whose point in time is fixed, but whose data the backend is still
+    /// copying, for example to object storage. The snapshot cannot be restored yet. CreateSnapshot
+    /// returns it with `ready_to_use: false`, and the application may then write to the volume
+    /// again.
     pub fn uploading(
         id: impl Into<String>,
         volume_id: impl Into<String>,
@@ -305,19 +307,20 @@ impl Snapshot {
         Self { is_pending: true, ..Self::unfinished(id) }
     }
 
-    /// Describes a snapshot that is in an error state. CreateSnapshot returns INTERNAL with the
-    /// reason.
+    /// Describes a snapshot that is in an error state. The result of CreateSnapshot then depends on
+    /// whether Kubernetes has already received the snapshot's ID:
     ///
-    /// The service deletes the failed snapshot only if Kubernetes has certainly never received its
-    /// ID, because a new snapshot would capture another point in time. If the service cannot tell,
-    /// the first CreateSnapshot succeeds with the ID and `ready_to_use: false`, and only the retry
-    /// fails.
+    /// - Certainly not: the call deletes the snapshot and returns INTERNAL with `reason`.
+    /// - Yes: the call returns INTERNAL with `reason`. It does not replace the snapshot, because a
+    ///   replacement would have the data of a later time.
+    /// - Unknown, as after a restart: the call returns the ID with `ready_to_use: false`, so that
+    ///   Kubernetes can delete the snapshot. Retries return INTERNAL.
     pub fn failed(id: impl Into<String>, reason: impl Into<String>) -> Self {
         Self { failure: Some(reason.into()), ..Self::unfinished(id) }
     }
 
-    /// Returns whether the snapshot's point in time is fixed. CSI calls such a snapshot *cut*. It
-    /// is either ready or still uploading.
+    /// Returns whether the snapshot's point in time is fixed. CSI calls such a snapshot *cut*. The
+    /// backend may still be copying its data, so the snapshot is not necessarily ready to use.
     pub(crate) fn is_cut(&self) -> bool {
         self.is_finished || self.is_uploading
     }

@@ -1,5 +1,8 @@
-//! Tests slow storage and *remote* storage (storage behind an API), in situations that the
-//! randomized test does not reach. Time is simulated.
+//! Tests slow storage and *remote* storage, in situations that the randomized test does not reach.
+//! Time is simulated.
+//!
+//! A *cloud driver* here is a driver that has declared remote storage with
+//! `ControllerService::remote`.
 
 use csi_identity::VolumeExpansion;
 use csi_identity::proto::csi::v1::controller_server::Controller;

@@ -85,8 +85,8 @@ impl SlowDriver {
         driver
     }
 
-    /// Returns a new Controller service for this fake driver, as after a restart. The storage is
-    /// not declared as behind an API.
+    /// Returns a new Controller service for this fake driver, as after a restart. The service has
+    /// the default settings, so it does not poll for the results of attaches and other changes.
     pub(crate) fn service(&self) -> ControllerService<Self> {
         let kind = Kind::disk(["ext4"]).multi_node();
         ControllerService::new(self.clone(), kind)
@@ -96,8 +96,9 @@ impl SlowDriver {
             .volume_list()
     }
 
-    /// Returns a new Controller service for this fake driver, with the storage declared as behind
-    /// an API that shows each change at once.
+    /// Returns a new Controller service that treats this fake driver like a cloud (remote storage):
+    /// after each change, it polls until the driver shows the result. The service expects no
+    /// outdated reads.
     pub(crate) fn remote_service(&self) -> ControllerService<Self> {
         self.service().remote(Remote::default().lag(Duration::ZERO))
     }

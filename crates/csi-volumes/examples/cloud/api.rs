@@ -31,8 +31,8 @@ impl Cloud {
     /// Sends one request to the cloud, and parses the JSON response. This method never retries,
     /// because Kubernetes retries the whole gRPC call.
     ///
-    /// The request has its own timeout, because the Node service uses this method too, and nothing
-    /// else cancels a call of the Node service.
+    /// The request has its own timeout, because the Node service uses this method too. Unlike the
+    /// Controller service, the Node service never cancels a driver method that hangs.
     pub(crate) async fn send<T: serde::de::DeserializeOwned>(
         &self,
         method: Method,

@@ -65,7 +65,7 @@ fn to_volume(item: Item) -> Volume {
 }
 
 /// Converts a snapshot from the cloud's API to a `csi_volumes::Snapshot`. The cloud's status
-/// decides whether the result is pending, uploading, failed or finished.
+/// decides whether the result is pending, taken but not ready to use, failed or finished.
 fn to_snapshot(Item { id, status, size, created, volume, .. }: Item) -> Snapshot {
     let volume = volume.unwrap_or_default();
     let time = Duration::from_secs_f64(created);

@@ -57,7 +57,8 @@ pub(super) struct AttachmentState {
     /// until an attach has succeeded.
     returns_publish_context: Mutex<Option<bool>>,
     /// The attaches that failed with an error that leaves their outcome unknown, such as a timeout.
-    /// This set stays empty if the driver has declared its storage as behind an API.
+    /// The set is not used for remote storage (such as a cloud), where the service polls for the
+    /// outcome instead.
     uncertain_attaches: Mutex<HashSet<AttachmentKey>>,
     /// The detaches that the backend has accepted but not finished, each with its start time.
     running_detaches: Mutex<HashMap<AttachmentKey, Instant>>,
@@ -86,7 +87,8 @@ struct AttachmentLocks {
     _volume_and_node: Lock,
 }
 
-/// A volume that is ready for an attach or detach, together with the lock on the node.
+/// The result of locking a node for an attach or detach: the lock, and the current state of the
+/// volume to attach or detach.
 struct VolumeWithNodeLock {
     /// The lock that keeps other attaches and detaches off the node, or `None` if this gRPC call
     /// does not need that lock.
@@ -195,7 +197,8 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Attaches a volume with one driver call, without polling for the result, and returns the
-    /// publish context. This is the attach for storage that is not declared as behind an API.
+    /// publish context. The service attaches in this way unless the driver has declared remote
+    /// storage, such as a cloud.
     ///
     /// The driver is called even if the volume is already attached, because only the driver knows
     /// the publish context.
@@ -233,8 +236,9 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Attaches a volume on storage behind an API, waits until the API shows the attachment, and
-    /// returns the publish context. The attach request is skipped if `is_attached` is true.
+    /// Attaches a volume on remote storage, such as a cloud, waits until the storage API shows the
+    /// attachment, and returns the publish context. The attach request is skipped if `is_attached`
+    /// is true.
     async fn attach_remote(
         &self,
         mut volume: Volume,
@@ -301,9 +305,9 @@ impl<V: Volumes> ControllerService<V> {
     /// Takes the locks on a volume for an attach or detach. Clones and snapshots of the volume may
     /// continue meanwhile.
     ///
-    /// This method waits for other attaches and detaches of the volume instead of failing.
-    /// Kubernetes sends attaches for many nodes at once, and doubles its backoff after each
-    /// ABORTED.
+    /// If another attach or detach of the volume is running, this method waits instead of failing
+    /// with ABORTED. Kubernetes sends attaches for many nodes at once, and each ABORTED would
+    /// double the delay until its next retry.
     async fn lock_attachment(
         &self,
         id: &str,
@@ -326,12 +330,13 @@ impl<V: Volumes> ControllerService<V> {
         })
     }
 
-    /// Locks the node if the driver allows only one attach or detach at a time on each node.
-    /// Returns the lock with an up-to-date copy of the volume. Pass a `volume` that the backend is
-    /// not changing.
+    /// Locks `node` for an attach or detach of the volume `id`, if the driver allows only one
+    /// attach or detach at a time on each node. Returns the lock and the volume's current state.
     ///
-    /// If the backend starts to change the volume meanwhile, this method waits without holding the
-    /// lock, so that other volumes can be attached to the node.
+    /// `volume` is the result of the caller's last lookup, or `None` if the volume does not exist.
+    /// If this method has to wait for the lock, it looks up the volume again. If the backend is
+    /// then busy with the volume, the method unlocks the node for other volumes, waits until the
+    /// backend has finished, and tries again.
     async fn lock_node(
         &self,
         id: &str,

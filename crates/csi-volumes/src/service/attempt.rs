@@ -46,7 +46,8 @@ pub(super) trait CreateRequest<T>: Send {
 impl<V: Volumes> ControllerService<V> {
     /// Returns the volume or snapshot with this name, and creates it if it does not exist.
     ///
-    /// A returned snapshot may be in a failed state.
+    /// The result can be a snapshot in an error state, because Kubernetes needs the ID of such a
+    /// snapshot to delete it.
     pub(super) async fn find_or_create<T: StorageObject>(
         &self,
         name: &str,
@@ -149,9 +150,10 @@ struct CreationAttempt<'a, V: Volumes, T> {
 }
 
 impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
-    /// Calls the driver to get the ID for the requested volume or snapshot name. If an earlier
-    /// creation of that name had an unknown outcome, first waits until the backend must show the
-    /// result.
+    /// Calls the driver to get the ID for the requested volume or snapshot name.
+    ///
+    /// If an earlier creation of that name had an unknown outcome, this method first waits for the
+    /// longest time that the storage API may need to show a new object.
     async fn search(
         &mut self,
         request: &mut dyn CreateRequest<T>,
@@ -161,8 +163,10 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         request.search().await.map(CreationEvent::Searched)
     }
 
-    /// Locks `id`, and looks up its volume or snapshot. If an earlier change of that object had an
-    /// unknown outcome, first waits until the backend must show the result.
+    /// Locks `id`, and looks up its volume or snapshot.
+    ///
+    /// If an earlier change of that object had an unknown outcome, this method first waits for the
+    /// longest time that the storage API may need to show a change.
     async fn find(&mut self, id: &str) -> Result<CreationEvent<'_>, Status> {
         self.lock(id)?;
         self.service.unconfirmed.wait(self.name, self.call).await?;
@@ -226,7 +230,8 @@ fn observe(object: &impl StorageObject) -> Observation<'_> {
 
 /// Logs that a volume or snapshot may leak, and returns `error` with that warning appended.
 ///
-/// The sidecars copy the error into a Kubernetes event, which more users see than the log.
+/// The warning is part of the error, because the CSI sidecars copy errors into Kubernetes events,
+/// and more users read events than logs.
 fn report_leak(kind: &str, name: &str, id: &str, error: &Status) -> Status {
     let message = format!(
         "{}; {kind} {id} is not deleted, because it may have data; delete it in the backend if \

@@ -136,10 +136,12 @@ impl<'a, V: Volumes> VolumeRequest<'a, V> {
     /// Returns whether the topology of `volume` is acceptable as the result of this CreateVolume
     /// request.
     ///
-    /// A volume outside the requested topology is accepted if this process has created it for the
-    /// same requested topology, or if it is a clone or restore that this process has not created.
-    /// Some backends choose the zone themselves. A refusal would leak the volume, and the next
-    /// volume would be in the same zone.
+    /// Some backends ignore the requested zone. Refusing such a volume would leak it, and a retry
+    /// would get the same zone again. So a volume outside the requested topology is accepted if:
+    ///
+    /// - this process has created the volume for a request with the same topology, or
+    /// - the volume is a clone or restore, and this process has not created it (as after a
+    ///   restart).
     fn accepts_topology(&self, volume: &Volume, provenance: Provenance) -> bool {
         if !self.is_outside_requested_topology(volume) {
             return true;

@@ -44,7 +44,7 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Calls the driver to grow a volume to at least `size` bytes, and returns the new size. For
-    /// storage behind an API, also waits until the API shows that size.
+    /// remote storage, such as a cloud, also waits until the storage API shows that size.
     pub(super) async fn grow(
         &self,
         volume: &Volume,

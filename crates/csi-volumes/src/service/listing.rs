@@ -74,9 +74,10 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ListVolumesResponse { entries, next_token })
     }
 
-    /// Returns the volumes for one page of ListVolumes. They come from the cache if
-    /// `starting_token` is set and the cache has not expired, and otherwise from the driver. The
-    /// cache is empty afterwards.
+    /// Returns the list of all volumes, from which the caller selects one page of ListVolumes.
+    ///
+    /// For a later page (`starting_token` is set), the list is moved out of the cache, unless the
+    /// cache has expired. Otherwise the driver lists the volumes again.
     async fn take_cached_or_fetch_volumes(
         &self,
         starting_token: &str,

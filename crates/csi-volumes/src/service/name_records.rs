@@ -59,8 +59,8 @@ struct IdKey {
 /// gRPC calls.
 struct StoredRecord {
     record: NameRecord,
-    /// The random number from which all idempotency tokens for this volume or snapshot name are
-    /// derived, except the first token.
+    /// The random number from which new idempotency tokens for this name are derived, after the
+    /// original token has become unusable. The original token depends only on the name.
     salt: u64,
     expires: Instant,
 }
@@ -77,7 +77,8 @@ pub(super) struct NameEntry<'a> {
 /// recognize a retried create request.
 pub(super) struct IdempotencyTokens {
     key: NameKey,
-    /// The random number from which all idempotency tokens except the first are derived.
+    /// The random number from which new idempotency tokens are derived, after the original token
+    /// has become unusable. The original token depends only on the volume or snapshot name.
     salt: u64,
 }
 
@@ -164,8 +165,9 @@ impl IdempotencyTokens {
     /// Returns the idempotency token, a UUID, for the next create request. `spent_tokens` is the
     /// number of earlier tokens for the same name that can no longer be used.
     ///
-    /// The first token is the same in every process. Later tokens are random, because a restarted
-    /// process would otherwise have to try each unusable token again.
+    /// The first token depends only on the name, so it is the same after a restart of the driver.
+    /// Later tokens are random. With a fixed sequence, a restarted driver would have to try each
+    /// unusable token again before it reached a usable token.
     pub(super) fn get(&self, spent_tokens: u32) -> String {
         let NameKey { kind, name } = &self.key;
         let number =
@@ -185,8 +187,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the idempotency token of the volume `pvc-1` that follows `spent_tokens` earlier
-    /// tokens.
+    /// Returns the idempotency token for creating the volume `pvc-1`, after `spent_tokens` earlier
+    /// tokens have become unusable.
     fn token(names: &NameRecords, spent_tokens: u32) -> String {
         names.entry("volume", "pvc-1").tokens.get(spent_tokens)
     }

@@ -1,8 +1,8 @@
 //! Finds, waits for, changes and deletes volumes and snapshots. Both are called *objects* here.
 //!
-//! A *lookup* reads an object from the backend. A backend behind an API can show a change late, or
-//! show an older state again, for a time that is called its *lag*. Two lists protect the service
-//! from acting on a stale lookup, and [`ControllerService::change_and_confirm`] fills both:
+//! A *lookup* reads an object from the backend. Remote storage, such as a cloud, can show a change
+//! late, or show an older state again, for a time that is called its *lag*. Two lists protect the
+//! service from acting on a stale lookup, and [`ControllerService::change_and_confirm`] fills both:
 //!
 //! - After a change with an unknown outcome, lookups first wait for the lag
 //!   (`unconfirmed_changes`).
@@ -29,8 +29,8 @@ pub(super) trait StorageObject: Clone + Send + Sync + 'static {
     /// Returns whether the creation of the volume or snapshot has succeeded, has failed, or is
     /// unfinished.
     fn state(&self) -> ObjectState<'_>;
-    /// Returns whether the content of the volume or snapshot is complete. A snapshot that is still
-    /// uploading is not ready.
+    /// Returns whether the content of the volume or snapshot is complete. A snapshot is not ready
+    /// while the backend is still copying its data in the background.
     fn is_ready(&self) -> bool;
     /// Returns whether the backend is changing the volume or snapshot at the moment.
     fn is_busy(&self) -> bool;
@@ -179,8 +179,8 @@ impl<V: Volumes> ControllerService<V> {
         }
     }
 
-    /// Runs `work`, a driver method that changes a volume or snapshot. For storage behind an API,
-    /// then runs `confirm`, which waits until the API shows the change.
+    /// Runs `work`, a driver method that changes a volume or snapshot. For remote storage, such as
+    /// a cloud, then runs `confirm`, which waits until the storage API shows the change.
     ///
     /// If the outcome stays unknown, the next gRPC call for `name_or_id` first waits for the
     /// longest time that the API may need to show a change.

@@ -56,7 +56,8 @@ impl<V: Volumes> ControllerService<V> {
     }
 
     /// Handles ListSnapshots: returns one page of the snapshots that match the filters of the
-    /// request. Only snapshots that are ready or uploading are listed.
+    /// request. A snapshot is listed once its point in time is fixed, even if it is not ready to
+    /// use yet.
     pub(super) async fn handle_list_snapshots(
         &self,
         request: ListSnapshotsRequest,
@@ -99,8 +100,9 @@ impl<V: Volumes> ControllerService<V> {
         Ok(ListSnapshotsResponse { entries, next_token })
     }
 
-    /// Returns the snapshot with this ID as the source of a restore. If the snapshot is still
-    /// uploading, this method waits for the end of the upload.
+    /// Returns the snapshot with this ID as the source of a restore. If the backend is still
+    /// copying the snapshot's data in the background, this method waits until the snapshot is
+    /// ready.
     pub(super) async fn restorable_snapshot(
         &self,
         id: &str,

@@ -41,23 +41,24 @@ pub(super) const ID_LIFETIME: Duration = Duration::from_secs(600);
 /// snapshot. It applies even if the driver declares that its API shows changes sooner.
 const MIN_VISIBILITY_DELAY: Duration = Duration::from_secs(30);
 /// The time for which the service waits for a half-created volume or snapshot that the driver
-/// cannot complete. The service then deletes the object and creates a new one, and the timeout
-/// doubles each time.
+/// cannot complete. The service then deletes the object and creates a new one. The timeout doubles
+/// with each replacement.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Everything that this process remembers between gRPC calls about the creation of the volume or
 /// snapshot with one name.
 #[derive(Debug, Default)]
 pub(super) struct NameRecord {
-    /// The volume or snapshot that has the requested name, as far as this process knows.
+    /// What this process remembers about the volume or snapshot that CreateVolume or CreateSnapshot
+    /// has requested: whether it exists, its ID, and how far its creation has got.
     known_object: KnownObject,
     /// The hashes of the last request for which the service has called the driver to create this
     /// volume or snapshot. `None` if there was no such driver call, or if that call has created
     /// nothing.
     creator: Option<RequestFingerprint>,
-    /// The error of a failed creation, if the service has not returned it yet. The service first
-    /// deletes any half-created volume or snapshot, because Kubernetes would assume that nothing
-    /// was created.
+    /// The error of a failed creation, if the service has not returned it yet. The error tells
+    /// Kubernetes that nothing was created, so the service must first delete any half-created
+    /// volume or snapshot.
     deferred_error: Option<DeferredError>,
     /// The number of earlier volumes or snapshots that had the same name and no longer exist.
     predecessors: u32,
@@ -70,10 +71,10 @@ pub(super) struct NameRecord {
 /// its ID.
 #[derive(Debug, Default)]
 enum KnownObject {
-    /// The process knows of no volume or snapshot with this name.
+    /// This process knows of no volume or snapshot with the name in the create request.
     #[default]
     Absent,
-    /// A volume or snapshot with this name was created or found.
+    /// This process has created or found a volume or snapshot with the name in the create request.
     Exists {
         id: String,
         stage: ObjectStage,
@@ -98,8 +99,8 @@ enum ObjectStage {
     /// completing it. The service now waits for the backend to complete the object, and replaces
     /// the object after the time `until`.
     Stalled { until: Instant },
-    /// The volume or snapshot is completely created, or may have been so earlier. It may therefore
-    /// have user data.
+    /// The volume or snapshot may have user data, because it is completely created, or may have
+    /// been complete before it failed.
     Complete,
     /// A gRPC response has given the ID of the volume or snapshot to Kubernetes. `is_ready` says
     /// whether the object was ready to use at that time.
@@ -134,11 +135,14 @@ pub(super) struct RequestFingerprint {
 pub(super) struct CallContext {
     /// The word for the created object in error messages: `volume` or `snapshot`.
     pub(super) kind: &'static str,
-    /// Whether the call creates a snapshot instead of a volume. A failed snapshot may already be
-    /// known to Kubernetes, whereas a failed volume was never usable.
+    /// Whether the gRPC call is CreateSnapshot (true) or CreateVolume (false).
+    ///
+    /// The two calls treat an object in an error state differently: a failed snapshot may already
+    /// be known to Kubernetes, whereas a failed volume was never usable.
     pub(super) is_snapshot: bool,
-    /// The longest delay until the storage API shows a change, or `None` if the driver has not
-    /// declared its storage as behind an API.
+    /// The longest delay until the storage API shows a change. `None` if the driver has not
+    /// declared remote storage (such as a cloud), so that changes are expected to be visible at
+    /// once.
     pub(super) lag: Option<Duration>,
     pub(super) request: RequestFingerprint,
 }
@@ -228,8 +232,9 @@ pub(super) struct CreationMachine<'a> {
     record: &'a mut NameRecord,
     context: CallContext,
     phase: CallPhase,
-    /// Whether this gRPC call has already asked the driver for the ID of the requested name. The
-    /// flag is reset after a failed creation, so that the cleanup asks again.
+    /// Whether this gRPC call has already asked the driver which ID belongs to the name in the
+    /// create request. The flag is reset after a failed creation, so that the call asks again and
+    /// finds any half-created volume or snapshot.
     has_searched: bool,
     /// The ID that the driver has returned for the requested volume or snapshot name, if any.
     searched_id: Option<String>,
@@ -237,7 +242,8 @@ pub(super) struct CreationMachine<'a> {
     /// current gRPC call has seen each of them missing or half-created, and has held its lock since
     /// then.
     unused_ids: Vec<String>,
-    /// Whether an earlier request with the current idempotency token may have succeeded.
+    /// Whether an earlier create request to the backend may have succeeded with the same
+    /// idempotency token that this gRPC call sends.
     is_token_in_use: bool,
 }
 
@@ -270,8 +276,9 @@ impl NameRecord {
         }
     }
 
-    /// Returns the volume or snapshot ID that is remembered for this name, even if the snapshot has
-    /// disappeared from the backend.
+    /// Returns the ID of the volume or snapshot that this process remembers for one name, or `None`
+    /// if it remembers no ID. The ID of a snapshot that has disappeared from the backend is
+    /// returned too.
     pub(super) fn last_id(&self) -> Option<&str> {
         match &self.known_object {
             KnownObject::Exists { id, .. } | KnownObject::Lost { id } => Some(id),
@@ -736,8 +743,8 @@ impl<'a> CreationMachine<'a> {
     /// has to report it.
     ///
     /// The call in which the creation failed always reports the error. A later call reports it only
-    /// if the request is the same and the storage is behind an API. Otherwise the later call tries
-    /// the creation again.
+    /// if the request is the same and the driver has declared remote storage, such as a cloud.
+    /// Otherwise the later call tries the creation again.
     fn take_deferred_error(&mut self) -> Option<Status> {
         let DeferredError { request, error, .. } = self.record.deferred_error.take()?;
         let is_remote_retry = self.is_remote() && request == self.context.request;

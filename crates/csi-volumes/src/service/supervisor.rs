@@ -3,8 +3,8 @@
 //! Each method of the driver runs with two timers:
 //!
 //! - After its timeout, the method is *cancelled* by dropping its future. A read-only method (a
-//!   *lookup*) always has a timeout. A method that changes something has a timeout only for storage
-//!   behind an API.
+//!   *lookup*) always has a timeout. A method that changes something has a timeout only for remote
+//!   storage, such as a cloud.
 //! - If the method still has not returned much later, it is *stuck*. A separate watchdog task
 //!   reports that in the log, the metrics and the plugin's readiness, until the method returns.
 //!

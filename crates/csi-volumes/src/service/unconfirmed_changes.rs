@@ -19,9 +19,9 @@ use crate::Call;
 pub(super) struct UnconfirmedChanges {
     /// The longest delay until all reads from the storage API show a change.
     lag: Duration,
-    /// The time of the first gRPC call that this process has served. It counts as the time of an
-    /// unknown change to every volume, because another process, such as the previous leader, may
-    /// have made changes until then.
+    /// The time at which this process got its first gRPC call. Another process, such as the
+    /// previous leader, may have changed any volume until then. So the service treats every volume
+    /// as if it had been changed at this time, with an unknown outcome.
     first_call: OnceLock<Instant>,
     changes: Mutex<Vec<UnconfirmedChange>>,
 }
@@ -74,8 +74,9 @@ impl UnconfirmedChanges {
         self.lag.saturating_sub(last_change.unwrap_or(first_call).elapsed())
     }
 
-    /// Waits until the storage API must show the result of every earlier change to this volume or
-    /// snapshot. Fails with ABORTED if the gRPC deadline comes first.
+    /// Waits for as long as the storage API may still show an outdated state of this volume or
+    /// snapshot, after a change with an unknown outcome. Fails with ABORTED if the gRPC deadline
+    /// comes first.
     pub(super) async fn wait(&self, name_or_id: &str, call: &Call) -> Result<(), Status> {
         let remaining_lag = self.remaining_lag(name_or_id);
         if remaining_lag.is_zero() {

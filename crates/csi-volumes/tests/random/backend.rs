@@ -73,8 +73,9 @@ struct CloudState {
     in_use: BTreeSet<(String, String)>,
     /// The time until which each server is locked by an attach or detach.
     locked_servers: BTreeMap<String, Instant>,
-    /// The requests that the simulated cloud refused because their volume had just been locked for
-    /// maintenance, too recently for the driver to know. Each entry is a volume ID and a server.
+    /// The attaches and detaches that the simulated cloud refused because it had just locked their
+    /// volume for maintenance, too recently for the driver to know. Each entry is a volume ID and a
+    /// server.
     overtaken: BTreeSet<(String, String)>,
 }
 
@@ -89,8 +90,9 @@ pub(super) struct CloudObject {
     /// The servers that the volume is attached to.
     pub(super) servers: Vec<String>,
     created: f64,
-    /// Whether the volume or snapshot was created with the first idempotency token for its name.
-    /// Only that token stays the same after a restart of the driver.
+    /// Whether the volume or snapshot was created with the same idempotency token as the first
+    /// create request for its name. The driver changes the token after some failures, but a
+    /// restarted driver knows only the first token.
     #[serde(skip)]
     pub(super) has_first_token: bool,
     zone: Value,
@@ -230,9 +232,11 @@ impl SimulatedCloud {
             .any(|item| item.status == status)
     }
 
-    /// Returns whether some volume entered `status` within a second after its attach to or detach
-    /// from `server`, and still had that status at the time `since`. The driver then cannot see
-    /// that the attach or detach has ended.
+    /// Returns whether a stuck volume hides the end of an attach or detach on `server` from the
+    /// driver.
+    ///
+    /// That is the case if a volume entered `status`, such as `maintenance`, within a second after
+    /// its attach or detach ended, and still had that status at the time `since`.
     pub(super) fn got_stuck_right_after_change_on(
         &self,
         server: &str,

@@ -10,8 +10,9 @@ use tonic::Code;
 
 use super::api::{Cloud, Map, Method, Result};
 
-/// A minimal driver for the simulated cloud. It does not call `ControllerService::remote`, and
-/// sends each request without checking the state of the volume first.
+/// A minimal driver for the simulated cloud. It does not tell the Controller service to wait for
+/// the cloud's changes (with `ControllerService::remote`), and sends each request without checking
+/// the state of the volume first.
 pub(super) struct PlainDriver(Cloud);
 
 /// A volume or snapshot in a response of the simulated cloud.

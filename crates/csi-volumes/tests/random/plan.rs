@@ -24,7 +24,8 @@ pub(super) struct FaultPlan {
     pub(super) latency: Duration,
     /// The longest time that the cloud takes to create a volume.
     pub(super) creation_time: Duration,
-    /// The longest time that the cloud takes to upload a snapshot.
+    /// The longest time that the cloud takes to copy the data of a new snapshot, until the snapshot
+    /// is ready to use.
     pub(super) upload_time: Duration,
     /// The longest time that an attach, detach, resize or deletion continues after its response.
     pub(super) change_time: Duration,
@@ -36,7 +37,8 @@ pub(super) struct FaultPlan {
     /// Whether each read from the cloud's API is outdated by a random time, as with several
     /// replicas. A read can then show an older state than the previous read.
     pub(super) has_replicas: bool,
-    /// Whether the cloud validates the IOPS of a volume when it creates the volume.
+    /// Whether the cloud refuses to create a volume with more than 10,000 IOPS. If false, the cloud
+    /// ignores the IOPS in a create request.
     pub(super) takes_iops_at_creation: bool,
     /// Whether the cloud recognizes a retried creation by its idempotency token.
     pub(super) has_tokens: bool,
@@ -136,7 +138,7 @@ impl FaultPlan {
     }
 
     /// Returns a copy of these simulation settings in which the cloud attaches and detaches at
-    /// once. Any delay then comes from the Controller service.
+    /// once. A test can then blame any remaining delay on the Controller service.
     pub(super) fn responsive(&self) -> Self {
         Self {
             latency: Duration::from_millis(10),
@@ -151,9 +153,9 @@ impl FaultPlan {
         }
     }
 
-    /// Returns these simulation settings without the faults that the Controller service handles
-    /// only after `ControllerService::remote`, such as changes that hang. They suit a driver that
-    /// does not call that method and never completes a half-created volume.
+    /// Returns these simulation settings without the faults that a minimal driver cannot survive,
+    /// such as write requests that hang. A minimal driver does not call
+    /// `ControllerService::remote`, and never completes a half-created volume.
     pub(super) fn without_remote_faults(self) -> Self {
         Self {
             change_time: Duration::ZERO,
@@ -171,9 +173,11 @@ impl FaultPlan {
         }
     }
 
-    /// Returns the value that the driver passes to `Remote::lag`: the longest delay until the
-    /// cloud's API shows a change. If the cloud has idempotency tokens, the value covers only reads
-    /// by ID, and not lists.
+    /// Returns the longest delay until the cloud's API shows a change, as the driver declares it
+    /// with `Remote::lag`.
+    ///
+    /// This is normally the delay of lists. If the cloud has idempotency tokens, which prevent
+    /// duplicates despite an outdated list, it is only the delay of reads by ID.
     pub(super) fn declared_lag(&self) -> Duration {
         self.latency + if self.has_tokens { self.lookup_lag } else { self.list_lag }
     }

@@ -52,8 +52,8 @@ impl<V: Volumes> ControllerService<V> {
     /// Calls the driver to detach a volume from a node, and waits until the backend shows the
     /// result.
     ///
-    /// `has_no_nodes` means that the backend shows the volume as not attached to any node.
-    /// NOT_FOUND from the driver then counts as success.
+    /// `has_no_nodes` says whether the backend showed the volume as not attached to any node before
+    /// this detach. If so, a NOT_FOUND error from the driver counts as success.
     async fn detach_from(
         &self,
         volume: &Volume,
@@ -165,11 +165,11 @@ impl<V: Volumes> ControllerService<V> {
         Ok(nodes.iter().any(|listed| listed == node))
     }
 
-    /// Fails if the backend still shows a volume as attached to `node`, although the driver's
-    /// `detach_volume` has returned `error`, a NOT_FOUND.
+    /// Decides whether a detach has succeeded although the driver's `detach_volume` has returned
+    /// NOT_FOUND (`error`). Fails if the backend still shows the volume as attached to `node`.
     ///
-    /// NOT_FOUND usually means that the volume is already detached. But a backend can keep showing
-    /// an attachment to a machine that was deleted.
+    /// NOT_FOUND usually means that the volume is already detached. But it can also mean that the
+    /// node's machine was deleted, while the backend still shows the attachment.
     async fn check_not_listed(
         &self,
         id: &str,

@@ -39,8 +39,8 @@ const REFUSED: &str = "REQUESTED, ResourceExhausted > search, Aborted > fail Una
 /// Each step is `EVENT > EXPECTED_ACTION`, or the name of another script to run first.
 const STALLED: &str = "RESUMED, created b unfinished > find-duplicate b";
 
-/// The state machine's test cases for volumes on storage behind an API. Each case has a title and a
-/// script of events with their expected actions.
+/// The state machine's test cases for volumes on remote storage, such as a cloud, which shows
+/// changes late. Each case has a title and a script of events with their expected actions.
 #[rustfmt::skip]
 const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a slow creation", "ACCEPTED, missing > poll a, pending > poll a, complete > finish a, done > return"),
@@ -86,8 +86,8 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("an old ID is confirmed", "EXISTING, Aborted > fail Aborted, wait 601, call > find a, failed > search, id a > find a, failed > leak a Internal"),
 ];
 
-/// The state machine's test cases for volumes on storage that is not behind an API. Each case has a
-/// title and a script of events with their expected actions.
+/// The state machine's test cases for volumes on storage that shows each change at once. Each case
+/// has a title and a script of events with their expected actions.
 #[rustfmt::skip]
 const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a creation needs no second lookup", "REQUESTED, created a complete > finish a, done > return"),
@@ -109,8 +109,8 @@ const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a returned volume is not a duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
 ];
 
-/// The state machine's test cases for snapshots on storage behind an API. Each case has a title and
-/// a script of events with their expected actions.
+/// The state machine's test cases for snapshots on remote storage, such as a cloud, which shows
+/// changes late. Each case has a title and a script of events with their expected actions.
 #[rustfmt::skip]
 const SNAPSHOTS: &[(&str, &str)] = &[
     ("it fails before it is cut", "ACCEPTED, pending > poll a, failed > delete a"),
@@ -134,8 +134,8 @@ fn the_state_machine_for_creating_volumes_and_snapshots_follows_its_transition_t
 }
 
 /// Feeds the events of the test script `row` to the creation state machine, and asserts that each
-/// event leads to the expected action. `lag` is the delay until the storage API shows a change, or
-/// `None` for storage without an API.
+/// event leads to the expected action. `lag` is the delay until a cloud's API shows a change, or
+/// `None` for storage that shows each change at once.
 fn check_row(title: &str, row: &str, is_snapshot: bool, lag: Option<Duration>) {
     let context = |other_fields| {
         let request = RequestFingerprint { requisite_topology: 0, other_fields };
