@@ -34,7 +34,8 @@ impl Source {
         Self::new(SourceKind::Directory(path.into()))
     }
 
-    /// Creates a source for a filesystem that `mount -t FS_TYPE FROM` mounts, such as `nfs` and
+    /// Creates a source for a filesystem that is mounted with the `mount` command, such as an NFS
+    /// export. `fs_type` is the type, such as `nfs`, and `from` is the address, such as
     /// `server:/export`.
     ///
     /// Each volume needs its own export or subdirectory, because the kubelet does not unstage a
@@ -54,8 +55,8 @@ impl Source {
         self
     }
 
-    /// Adds a text to the error that is returned if the volume cannot be staged. The text can say,
-    /// for example, what to do about full storage.
+    /// Adds a hint for the user to the error that is returned if the volume cannot be staged. The
+    /// hint can say, for example, what to do if the storage has no free space.
     #[must_use]
     pub fn advice(mut self, advice: impl Into<String>) -> Self {
         self.advice = Some(advice.into());
@@ -221,7 +222,9 @@ impl From<File> for Disk {
 pub(crate) enum SourceKind<D = BlockDevice> {
     Disk(D),
     Directory(PathBuf),
-    /// A filesystem that `mount -t fs_type from` mounts, such as an NFS export.
+    /// A network share or another filesystem that is mounted with the `mount` command. The field
+    /// `fs_type` is its type, such as `nfs`. The field `from` is its address, such as
+    /// `server:/export`.
     Share {
         fs_type: String,
         from: String,

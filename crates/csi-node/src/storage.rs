@@ -116,7 +116,8 @@ pub trait Storage: Send + Sync + 'static {
     /// formatted. After this method returns, all nodes must read the new value, even after a power
     /// cut.
     ///
-    /// Nothing may ever replace [`Record::Used`]. If a write can arrive late, make it conditional.
+    /// Once a disk has the value [`Record::Used`], no other value may ever replace it. If an
+    /// earlier write can reach your backend late, use a conditional write (compare-and-swap).
     ///
     /// # Errors
     ///

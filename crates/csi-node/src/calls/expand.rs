@@ -105,8 +105,8 @@ fn grow_if_mounted(device: &BlockDevice, timeout: Duration) -> Result<(), Status
     }
 }
 
-/// Returns a FAILED_PRECONDITION error for a failed expansion, so that pods can start with the old
-/// size.
+/// Returns the error for a failed expansion with the code FAILED_PRECONDITION, which lets the
+/// kubelet start pods although the volume still has its old size.
 ///
 /// After any other gRPC code, the kubelet would start no pod with the volume until the volume has
 /// grown.

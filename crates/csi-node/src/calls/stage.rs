@@ -108,8 +108,8 @@ pub(crate) fn combined_mount_options(
 
 /// Brings an attached volume into the staged state: formats, mounts and grows it as needed.
 ///
-/// `was_staged` says whether the volume was staged on this node before. If so, its disk is
-/// formatted only if the driver has explicitly stored that the disk is blank (see `Record`).
+/// `was_staged` says whether the volume was staged on this node before. If so, a disk that only
+/// looks blank is not formatted. The driver must also have stored that the disk never had data.
 async fn set_up_staging_path(
     storage: &dyn Storage,
     volume: &NodeVolume,

@@ -105,8 +105,8 @@ fn read_superblock_with_retry(device: &BlockDevice) -> Result<Superblock, Status
 /// Returns whether an existing mount may have been created by `mount -t FS_TYPE` with the given
 /// `fs_type`.
 ///
-/// The comparison is loose, because mount helpers rewrite the address, turn `nfs` into `nfs4`, and
-/// have types that the kernel does not know.
+/// The comparison is loose and ignores the server address. Mount helpers rewrite the address and
+/// turn `nfs` into `nfs4`, and some use a type name that differs from the kernel's name.
 fn has_fs_type(mount_point: &MountPoint, stat: &PathStat, fs_type: &str) -> Result<bool, Status> {
     let main_type = fs_type.split('.').next().unwrap_or_default();
     if SHARE_MAGIC_NUMBERS.contains(&(main_type, stat.magic)) {

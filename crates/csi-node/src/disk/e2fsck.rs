@@ -25,9 +25,9 @@ const KEEP_ROOT_DIRECTORY: &str = "
 
 /// Runs an `e2fsck` command, but does not let it create `lost+found`.
 ///
-/// `lost+found` needs a new block. If thin storage is full, the write of this block fails while the
-/// directory entry is written, which damages the filesystem. No automatic repair needs the
-/// directory.
+/// `lost+found` needs a new block. If thin-provisioned storage has no free space, writing that
+/// block fails, but the directory entry that points to it is still written. That damages the
+/// filesystem. No automatic repair needs the directory.
 pub(super) fn run(e2fsck: &mut Command, idle_timeout: Duration) -> Result<Output, Status> {
     let config_file = env::var_os(CONFIG_VARIABLE).unwrap_or_else(|| DEFAULT_CONFIG_FILE.into());
     let mut config = fs::read(config_file).unwrap_or_default();

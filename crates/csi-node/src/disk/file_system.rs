@@ -176,7 +176,8 @@ pub(crate) fn has_clean_xfs_log(device: &BlockDevice, timeout: Duration) -> Resu
 
 /// Adds `nodiscard` to each `-E` option in the arguments for `mkfs.ext4`.
 ///
-/// `mkfs.ext4` uses only its last `-E`, so a driver's `-E` would cancel the service's own option.
+/// The Node service passes its own `-E nodiscard` before the driver's arguments. But `mkfs.ext4`
+/// uses only its last `-E`, so an `-E` from the driver would otherwise cancel `nodiscard`.
 fn without_discard(arguments: &[String]) -> Vec<String> {
     let mut changed_arguments = Vec::new();
     let mut previous = "";

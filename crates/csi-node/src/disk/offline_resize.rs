@@ -31,9 +31,10 @@ const SUPERBLOCK: Range<usize> = 1024..2048;
 /// The length in bytes of the text that is written to the start of a disk to show that an offline
 /// resize is in progress.
 const MARKER_LENGTH: usize = 64;
-/// The byte range of unused padding within an ext4 superblock. The backup copy of the superblock
-/// that is made before an offline resize omits this range, so that the copy and the text that marks
-/// the resize fit into 1 KiB.
+/// The byte range of unused padding within an ext4 superblock.
+///
+/// Before an offline resize, a backup of the 1 KiB superblock and a "resize in progress" text are
+/// written to the first KiB of the disk. The backup omits this padding, so that both fit.
 const PADDING: Range<usize> = CHECKSUM_OFFSET - MARKER_LENGTH..CHECKSUM_OFFSET;
 /// The offset of the checksum within an ext4 superblock.
 const CHECKSUM_OFFSET: usize = 1020;

@@ -93,9 +93,11 @@ pub fn try_mount_options(image: &Path, options: &[String]) -> Result<(), Status>
     Ok(())
 }
 
-/// Returns the name of an SELinux option that is in `options`, but that `mount` has dropped.
+/// Returns the name of an SELinux option, such as `context`, that is requested in `options` but is
+/// missing from the actual `mount`. Returns `None` if no such option is missing.
 ///
-/// On a node with SELinux, returns INVALID_ARGUMENT for a dropped option instead of its name.
+/// A missing option is harmless only on a node without SELinux. On a node with SELinux, this
+/// function fails with INVALID_ARGUMENT instead.
 pub(crate) fn find_ignored_selinux_option(
     mount: &Mount,
     options: &MountOptions,

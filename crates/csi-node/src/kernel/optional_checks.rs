@@ -24,10 +24,13 @@ pub(crate) static OPTION_VALUES: OptionalCheck = OptionalCheck::new(
     "the values of mount options before mounting",
     "fsconfig of Linux 5.17, CAP_SYS_ADMIN and the module of the filesystem",
 );
-/// The replay of the ext4 journal by the kernel, which detects full storage before `e2fsck` runs.
+/// The check that thin-provisioned storage has enough free space to replay an ext4 journal. It lets
+/// the kernel try the replay before `e2fsck` runs, because `e2fsck` would lose the journal's data
+/// if its writes failed.
 pub(crate) static JOURNAL: OptionalCheck =
     OptionalCheck::new("whether the storage has space to replay a journal", "fsopen of Linux 5.2");
-/// The search for the processes that have files open on a busy mount.
+/// The check that finds out which processes have files open on a busy mount, for the error message
+/// of a failed unmount.
 pub(crate) static OPEN_FILES: OptionalCheck =
     OptionalCheck::new("which process keeps a mount busy", "the mount IDs of Linux 5.8");
 

@@ -122,9 +122,10 @@ pub(crate) fn temporary_path(path: &Path) -> PathBuf {
 /// another mount namespace after EBUSY. `change` gets the parent directory and the file name of
 /// `path`.
 ///
-/// EBUSY occurs if the driver's container also mounts a parent of the kubelet's directory as a
-/// hostPath volume, because the volume can still be mounted there. That second mount may be
-/// impossible to unmount, so the retry runs in a namespace that has only the root mount.
+/// EBUSY occurs if the driver's container sees the kubelet's directory twice, through a second
+/// hostPath volume. The volume can then still be mounted at the second location, where it may be
+/// impossible to unmount. The namespace of the retry has only the root mount, and so lacks that
+/// second mount.
 fn change_despite_mount_copies(
     path: &Path,
     change: impl Fn(&OwnedFd, &OsStr) -> Result<(), Errno> + Sync,

@@ -60,7 +60,8 @@ impl MountOptions {
 
     /// Iterates over the options that are not empty.
     ///
-    /// [`joined`](Self::joined) keeps the empty options, because SMB escapes a comma as `,,`.
+    /// An empty option comes from two commas in a row. [`joined`](Self::joined) keeps such options,
+    /// because SMB writes a comma in a password as `,,`.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &MountOption> {
         self.0.iter().filter(|option| !option.text.is_empty())
     }
