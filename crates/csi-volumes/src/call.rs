@@ -195,7 +195,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_call_takes_its_timeout_from_the_grpc_timeout_header_up_to_two_minutes(nanos: u64, shift in 0..64) {
+        fn the_timeout_of_a_call_comes_from_the_grpc_timeout_header_and_is_capped_at_two_minutes(nanos: u64, shift in 0..64) {
             let timeout = Duration::from_nanos(nanos >> shift);
             let mut request = tonic::Request::new(());
             request.set_timeout(timeout);
@@ -205,7 +205,7 @@ mod tests {
         }
 
         #[test]
-        fn a_grpc_timeout_is_accepted_only_with_one_to_eight_digits_and_a_unit(text in "[-+0-9é]{0,10}[HMSmunsé]?") {
+        fn a_grpc_timeout_header_is_valid_only_if_it_has_one_to_eight_digits_followed_by_a_unit(text in "[-+0-9é]{0,10}[HMSmunsé]?") {
             let digits = text.trim_end_matches(['H', 'M', 'S', 'm', 'u', 'n']);
             let is_valid = digits != text && (1..=8).contains(&digits.len())
                 && digits.chars().all(|digit| digit.is_ascii_digit());

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_requested_volume_size_is_rounded_up_or_rejected_if_it_exceeds_the_limits() {
+    fn a_requested_volume_size_is_rounded_to_an_allowed_size_or_else_rejected() {
         let kind = Kind::disk(["ext4"]).min_size(8192).max_size(1 << 40);
         for (required, limit, content, expected) in [
             (0, 0, 0, Ok(1 << 30)),

@@ -27,8 +27,7 @@ async fn expand(server: &TestServer, size: i64) -> Result<ControllerExpandVolume
 }
 
 #[tokio::test]
-async fn the_controller_service_advertises_and_serves_only_the_capabilities_that_the_driver_enabled()
- {
+async fn the_controller_service_offers_only_the_capabilities_that_the_driver_has_enabled() {
     let plain =
         |plugin: Plugin, driver| plugin.with(ControllerService::new(driver, Kind::directory()));
     let mut server = TestServer::start_with(plain).await;
@@ -98,7 +97,7 @@ async fn a_plugin_with_two_controller_services_fails_to_start() {
 }
 
 #[tokio::test]
-async fn create_snapshot_is_idempotent_and_an_unfinished_snapshot_cannot_be_restored() {
+async fn repeating_create_snapshot_after_failed_attempts_results_in_exactly_one_snapshot() {
     let mut server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
     for (code, remaining_count) in [(Code::Internal, 0), (Code::Unavailable, 1)] {
@@ -183,7 +182,7 @@ async fn attaching_a_volume_to_a_second_node_succeeds_only_with_a_multi_node_acc
 }
 
 #[tokio::test]
-async fn create_volume_and_modify_volume_apply_the_volume_attributes_class() {
+async fn a_volume_attributes_class_is_applied_when_a_volume_is_created_or_modified() {
     let mut server = TestServer::start().await;
     let refused =
         CreateVolumeRequest { mutable_parameters: string_map("iops", "0"), ..create_request("a") };

@@ -22,8 +22,7 @@ fn request_with_mount_option(name: &str) -> CreateVolumeRequest {
 }
 
 #[tokio::test]
-async fn repeating_create_volume_returns_the_same_volume_or_already_exists_if_the_request_differs()
-{
+async fn repeating_create_volume_succeeds_only_if_the_existing_volume_fits_the_new_request() {
     let server = TestServer::start().await;
     let volume = server.create(create_request("a")).await.unwrap();
     assert_eq!((&*volume.volume_id, volume.capacity_bytes), ("id-a", 32 * MIB));
@@ -51,7 +50,7 @@ async fn repeating_create_volume_returns_the_same_volume_or_already_exists_if_th
 }
 
 #[tokio::test]
-async fn create_volume_passes_the_parsed_size_fs_type_parameters_and_topologies_to_the_driver() {
+async fn create_volume_passes_the_parsed_fields_of_the_request_to_the_driver() {
     let server = TestServer::start().await;
     let zone = |name| Topology { segments: string_map("zone", name).into_iter().collect() };
     let requisite = vec![zone("a"), zone("b")];
@@ -118,7 +117,7 @@ async fn invalid_create_volume_requests_are_rejected_before_the_driver_creates_a
 }
 
 #[tokio::test]
-async fn create_volume_and_validate_volume_capabilities_accept_only_supported_access_modes() {
+async fn the_controller_service_accepts_only_the_access_modes_that_the_driver_supports() {
     use Mode::*;
     let disk = || Kind::disk(["ext4"]);
     for (kind, fs_type, mode, is_allowed) in [
@@ -161,8 +160,7 @@ async fn create_volume_and_validate_volume_capabilities_accept_only_supported_ac
 }
 
 #[tokio::test]
-async fn a_cloned_or_restored_volume_reports_its_content_source_and_is_not_smaller_than_the_source()
-{
+async fn a_cloned_or_restored_volume_gets_the_size_of_its_source_if_the_request_asks_for_less() {
     let server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
     server.snapshot("monday", "id-a").await.unwrap();
@@ -179,8 +177,8 @@ async fn a_cloned_or_restored_volume_reports_its_content_source_and_is_not_small
 }
 
 #[tokio::test]
-async fn a_half_created_volume_cannot_be_listed_or_snapshotted_and_a_create_volume_retry_completes_it()
- {
+async fn a_half_created_volume_is_hidden_from_other_calls_until_a_create_volume_retry_completes_it()
+{
     for (fault, code) in [
         (CreationFault::FailsHalfway(Code::Unavailable), Code::Unavailable),
         (CreationFault::StaysUnfinished, Code::Aborted),
@@ -212,7 +210,7 @@ async fn a_failed_create_volume_returns_a_non_transient_error_only_if_no_volume_
 }
 
 #[tokio::test]
-async fn create_volume_fails_if_the_driver_announces_one_volume_id_but_creates_another() {
+async fn create_volume_fails_if_the_driver_returns_two_different_ids_for_the_same_volume_name() {
     let server = TestServer::start().await;
     server.driver.state().fault = Some(CreationFault::ReturnsOtherId);
     assert_fails(server.create(create_request("a")).await, Code::Internal, "its method volume_id");
@@ -236,7 +234,7 @@ async fn deleting_a_volume_while_it_is_being_created_returns_aborted() {
 }
 
 #[tokio::test]
-async fn delete_volume_succeeds_for_a_missing_volume_and_deletes_a_damaged_volume() {
+async fn delete_volume_succeeds_even_if_the_volume_is_missing_or_damaged() {
     let unattached = |driver| ControllerService::new(driver, Kind::disk(["ext4"]));
     let server = TestServer::start_with(|plugin, driver| plugin.with(unattached(driver))).await;
     server.delete("id-a").await.unwrap();

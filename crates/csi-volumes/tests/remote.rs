@@ -13,8 +13,7 @@ use super::slow_driver::*;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_create_volume_retry_that_completes_a_half_created_volume_gets_the_storage_class_parameters()
- {
+async fn create_volume_returns_the_volume_context_even_if_the_creation_needs_a_retry() {
     let driver = SlowDriver::default();
     let mut message = request_in_pool("b");
     message.parameters.insert("steps".into(), "2".into());
@@ -43,7 +42,7 @@ async fn create_volume_returns_already_exists_if_the_existing_volume_is_in_anoth
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeating_an_attach_on_cloud_storage_returns_the_same_publish_context_without_attaching_again()
+async fn repeating_an_attach_returns_the_same_publish_context_without_a_second_request_to_the_cloud()
  {
     let driver = SlowDriver::with_volume();
     for _ in 0..2 {
@@ -61,7 +60,7 @@ async fn repeating_an_attach_on_cloud_storage_returns_the_same_publish_context_w
 }
 
 #[tokio::test(start_paused = true)]
-async fn attaches_of_one_volume_to_two_nodes_run_in_parallel_only_for_storage_behind_an_api() {
+async fn only_a_cloud_driver_attaches_one_volume_to_two_nodes_in_parallel() {
     for (service, seconds) in
         [(SlowDriver::service as fn(&SlowDriver) -> _, 4), (SlowDriver::remote_service, 2)]
     {
@@ -77,7 +76,7 @@ async fn attaches_of_one_volume_to_two_nodes_run_in_parallel_only_for_storage_be
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_one_call_per_node_option_runs_attaches_to_the_same_node_one_after_another() {
+async fn attaches_to_the_same_node_run_sequentially_if_the_driver_allows_only_one_call_per_node() {
     let remote = Remote::default().lag(Duration::ZERO);
     for (remote, seconds) in [(remote.clone(), 2), (remote.one_call_per_node(), 4)] {
         let driver = SlowDriver::with_volume();
@@ -105,7 +104,8 @@ async fn a_volume_can_be_detached_while_a_snapshot_of_it_is_being_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_snapshot_reports_a_failed_upload_instead_of_taking_the_snapshot_again() {
+async fn create_snapshot_reports_an_error_and_takes_no_new_snapshot_if_the_existing_one_has_failed()
+{
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     assert!(!snapshot_and_check_ready(&service).await.unwrap());
@@ -131,8 +131,7 @@ async fn a_volume_lookup_that_hangs_in_the_driver_is_cancelled_at_the_grpc_deadl
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_attach_is_cancelled_only_for_storage_behind_an_api_and_if_the_driver_allows_interruption()
- {
+async fn a_slow_attach_of_a_cloud_driver_is_cancelled_unless_the_driver_forbids_interruption() {
     for (is_remote, is_uninterrupted, seconds) in
         [(false, false, 3600), (true, false, 60), (true, true, 3600)]
     {
@@ -180,7 +179,7 @@ async fn all_pages_of_list_volumes_are_served_from_one_backend_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_volume_that_the_backend_created_in_another_zone_is_returned_with_its_actual_zone() {
+async fn create_volume_returns_the_actual_zone_if_the_backend_ignores_the_requested_zone() {
     let zone = |name: &str| Topology { segments: [("zone".into(), name.into())].into() };
     for source in [None, from_snapshot("monday")] {
         let driver = SlowDriver::default();
@@ -265,8 +264,7 @@ async fn controller_unpublish_volume_detaches_a_volume_whose_attach_never_ends()
 }
 
 #[tokio::test(start_paused = true)]
-async fn retries_of_a_detach_that_is_still_running_return_aborted_and_send_no_second_backend_request()
- {
+async fn retrying_a_detach_sends_no_second_backend_request_while_the_first_is_still_running() {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     driver.state().attaches_slowly = true;
@@ -280,8 +278,7 @@ async fn retries_of_a_detach_that_is_still_running_return_aborted_and_send_no_se
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attach_after_a_detach_calls_the_driver_even_if_a_stale_read_shows_the_volume_as_attached()
- {
+async fn reattaching_a_volume_is_not_skipped_if_a_stale_read_still_shows_the_old_attachment() {
     let driver = SlowDriver::with_volume();
     let service = driver.service().remote(Remote::default().lag(Duration::from_secs(5)));
     attach(&service, "fast/a", "node-1").await.unwrap();
@@ -294,8 +291,7 @@ async fn an_attach_after_a_detach_calls_the_driver_even_if_a_stale_read_shows_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attach_after_a_slow_detach_calls_the_driver_even_if_a_stale_read_shows_the_volume_as_attached()
- {
+async fn reattaching_after_a_slow_detach_is_not_skipped_if_a_stale_read_shows_the_old_attachment() {
     let driver = SlowDriver::with_volume();
     let service = driver.service().remote(Remote::default().lag(Duration::from_secs(2)));
     attach(&service, "fast/a", "node-1").await.unwrap();

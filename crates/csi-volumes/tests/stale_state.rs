@@ -34,8 +34,7 @@ fn volume_ids(driver: &SlowDriver) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_volume_with_the_name_of_a_deleted_volume_ignores_another_volume_that_reuses_the_old_id()
- {
+async fn recreating_a_deleted_volume_does_not_return_another_volume_that_now_has_its_old_id() {
     for is_deleted_by_hand in [false, true] {
         let driver = SlowDriver::default();
         driver.state().ids = Some(HashMap::new());
@@ -66,7 +65,7 @@ async fn create_volume_keeps_and_returns_a_volume_that_has_recovered_from_an_err
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_volume_with_another_size_neither_deletes_nor_grows_the_existing_volume() {
+async fn create_volume_leaves_an_existing_volume_unchanged_if_the_request_has_a_larger_size() {
     for (nodes, source) in [(vec![], None), (vec!["node-1"], from_snapshot("monday"))] {
         let driver = SlowDriver::default();
         let service = driver.remote_service();
@@ -87,7 +86,7 @@ async fn create_volume_with_another_size_neither_deletes_nor_grows_the_existing_
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleting_or_detaching_a_usable_volume_fails_if_reading_its_attachments_returns_not_found()
+async fn a_volume_is_neither_deleted_nor_detached_if_listing_its_attachments_fails_with_not_found()
 {
     let driver = SlowDriver::default();
     put_volume(&driver, Volume::finished("fast/a", 32 << 20));
@@ -99,8 +98,7 @@ async fn deleting_or_detaching_a_usable_volume_fails_if_reading_its_attachments_
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_first_create_volume_after_startup_waits_for_the_storage_api_to_become_consistent()
-{
+async fn only_the_first_create_volume_after_a_driver_start_waits_for_stale_cloud_data_to_expire() {
     let service =
         SlowDriver::default().service().remote(Remote::default().lag(Duration::from_secs(5)));
     for (name, seconds) in [("a", 5), ("b", 0)] {
@@ -126,7 +124,8 @@ async fn an_attach_that_never_ends_blocks_other_attaches_on_its_node_only_for_a_
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attach_retry_ignores_an_already_attached_error_only_if_no_publish_context_is_needed() {
+async fn attach_retry_after_a_lost_response_succeeds_if_the_backend_says_the_volume_is_already_attached()
+ {
     let refusal = || Status::failed_precondition("already attached");
     let driver = SlowDriver::with_volume();
     driver.state().attach_errors = vec![refusal(), refusal(), Status::unavailable("lost")];
@@ -138,7 +137,8 @@ async fn an_attach_retry_ignores_an_already_attached_error_only_if_no_publish_co
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_disappears_during_its_upload_is_taken_again_only_after_delete_snapshot() {
+async fn a_snapshot_that_disappears_before_it_is_ready_is_not_taken_again_until_kubernetes_deletes_it()
+ {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     assert!(!snapshot_and_check_ready(&service).await.unwrap());
@@ -152,7 +152,7 @@ async fn a_snapshot_that_disappears_during_its_upload_is_taken_again_only_after_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_create_snapshot_retry_after_a_timeout_returns_a_failed_snapshot_as_not_ready_to_use() {
+async fn create_snapshot_returns_a_failed_snapshot_as_not_ready_if_the_previous_call_timed_out() {
     let driver = SlowDriver::with_volume();
     let service = driver.remote_service();
     driver.delay("snapshot", Duration::from_secs(20));
@@ -183,7 +183,7 @@ async fn a_half_created_volume_that_the_driver_cannot_complete_is_replaced_after
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_volume_deletes_a_broken_volume_that_appears_shortly_after_the_backend_returned_an_error()
+async fn a_failed_create_volume_deletes_its_broken_volume_even_if_the_backend_shows_that_volume_late()
  {
     let driver = SlowDriver::default();
     driver.state().creation_error = Some(Status::resource_exhausted("the zone is full"));
@@ -198,7 +198,7 @@ async fn create_volume_deletes_a_broken_volume_that_appears_shortly_after_the_ba
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_volume_waits_for_a_volume_in_creation_even_if_the_driver_reports_it_as_not_busy() {
+async fn create_volume_waits_for_a_pending_volume_even_if_the_driver_sets_its_busy_flag_to_false() {
     let driver = SlowDriver::default();
     put_volume(&driver, Volume::pending("fast/a").busy(false));
     assert_fails(
@@ -209,8 +209,7 @@ async fn create_volume_waits_for_a_volume_in_creation_even_if_the_driver_reports
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_snapshot_keeps_an_existing_failed_snapshot_that_the_backend_returns_instead_of_a_new_one()
- {
+async fn create_snapshot_does_not_delete_a_failed_snapshot_that_existed_before_the_call() {
     let driver = SlowDriver::with_volume();
     driver.state().has_stale_lists = true;
     driver.state().snapshot = Some(Snapshot::failed("monday", "the bucket is full"));

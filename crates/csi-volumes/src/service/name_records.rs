@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_second_idempotency_token_for_a_volume_is_reused_in_retries_but_changes_after_a_restart()
+    async fn a_replacement_for_a_refused_idempotency_token_stays_the_same_until_the_driver_restarts()
      {
         let names = NameRecords::default();
         let second = token(&names, 1);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_volume_id_from_the_name_to_id_cache_keeps_other_volumes_and_snapshots() {
+    fn removing_a_volume_id_from_the_name_to_id_cache_keeps_the_entries_of_other_objects() {
         let names = NameRecords::default();
         store(&names, "volume", "replaced", "1");
         let cases = [

@@ -367,7 +367,7 @@ impl SimulatedCloud {
         if zone == FULL_ZONE {
             return Err((403, ZONE_IS_FULL));
         }
-        if plan.takes_iops_at_creation && data["iops"].as_u64() > Some(10_000) {
+        if plan.validates_iops_at_creation && data["iops"].as_u64() > Some(10_000) {
             return Err((400, "too many IOPS"));
         }
         if self.fault_happens(plan.quota) {

@@ -39,7 +39,7 @@ pub(super) struct FaultPlan {
     pub(super) has_replicas: bool,
     /// Whether the cloud refuses to create a volume with more than 10,000 IOPS. If false, the cloud
     /// ignores the IOPS in a create request.
-    pub(super) takes_iops_at_creation: bool,
+    pub(super) validates_iops_at_creation: bool,
     /// Whether the cloud recognizes a retried creation by its idempotency token.
     pub(super) has_tokens: bool,
     /// Whether the cloud, after refusing a creation, returns the same error for each retry with the
@@ -131,7 +131,7 @@ impl FaultPlan {
             stuck_volume: random_probability(rng) * 2.0,
             operator: random_probability(rng) * 3.0,
             has_replicas: rng.bool(),
-            takes_iops_at_creation: rng.bool(),
+            validates_iops_at_creation: rng.bool(),
             allows_brief_duplicates: false,
         };
         if rng.u8(..6) == 0 { plan.responsive() } else { plan }
@@ -205,7 +205,7 @@ impl FaultPlan {
             },
             |plan| plan.lookup_lag = Duration::ZERO,
             |plan| plan.has_replicas = false,
-            |plan| plan.takes_iops_at_creation = false,
+            |plan| plan.validates_iops_at_creation = false,
             |plan| plan.creation_time = Duration::ZERO,
             |plan| plan.upload_time = Duration::ZERO,
             |plan| plan.change_time = Duration::ZERO,

@@ -176,7 +176,7 @@ impl Provisioning {
             Code::InvalidArgument => {
                 let plan = backend.plan();
                 !self.message.mutable_parameters.is_empty()
-                    || plan.takes_iops_at_creation && plan.remembers_refusals
+                    || plan.validates_iops_at_creation && plan.remembers_refusals
             }
             Code::Unauthenticated => !self.message.secrets.is_empty(),
             code => code != Code::AlreadyExists,
