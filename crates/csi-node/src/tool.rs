@@ -408,8 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn external_command_that_makes_progress_is_killed_by_the_total_timeout_but_not_by_the_idle_timeout()
-     {
+    fn external_command_that_makes_progress_is_killed_only_if_its_total_run_time_is_limited() {
         let script = "for n in $(seq 20); do sleep 0.1; done; echo done";
         assert_eq!(sh(script, ToolTimeout::Idle(SECOND)).unwrap(), "done");
         assert_eq!(
@@ -419,8 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_timeout_does_not_kill_a_command_that_makes_progress_while_it_runs_with_a_fake_proc_mounts()
-     {
+    fn active_external_command_is_not_killed_as_hung_when_it_runs_with_a_fake_mount_table() {
         let mut command = Command::new("sh");
         command.args(["-c", "for n in $(seq 15); do sleep 0.1; done; echo done"]);
         assert_eq!(
@@ -430,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn command_runner_passes_stdin_returns_the_exit_code_and_enforces_the_time_limit() {
+    fn external_command_gets_the_stdin_and_the_time_limit_that_the_caller_has_set() {
         let input = vec![b'k'; 1 << 20];
         let mut command = Command::new("sh");
         let output =

@@ -37,7 +37,7 @@ fn driver_running_as_pid_1_reaps_orphaned_daemons_but_not_the_children_that_it_s
 }
 
 #[test]
-fn killing_the_driver_kills_its_running_command_but_not_a_daemon_that_the_command_has_started() {
+fn killing_the_driver_kills_its_external_command_but_not_a_daemon_started_by_that_command() {
     const DRIVER_DIR_VARIABLE: &str = "CSI_NODE_TEST_DRIVER_DIR";
     // The test runs itself again with this variable set. That process plays the driver.
     if let Some(dir) = env::var_os(DRIVER_DIR_VARIABLE) {

@@ -6,7 +6,7 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn stage_publish_unpublish_and_unstage_are_idempotent() {
+async fn node_calls_that_mount_and_unmount_a_volume_are_idempotent() {
     let mut node = Node::with_filled_disk("ext4").await;
     for (mount, mount_count) in [(None, 1), (node.mount.clone(), 2)] {
         node.mount = mount;
@@ -44,8 +44,7 @@ async fn node_publish_stages_the_volume_again_if_the_mount_at_the_staging_path_i
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_publish_remounts_a_crashed_filesystem_only_after_the_old_pods_have_stopped_using_it()
-{
+async fn node_publish_remounts_a_crashed_filesystem_only_when_no_pod_uses_it_any_more() {
     for (fs_type, options, failure_command) in FILESYSTEM_FAILURES {
         let mut node = Node::with_filled_disk(fs_type).await;
         node.set_options(options);
@@ -80,7 +79,7 @@ async fn volume_still_mounts_after_a_pod_has_written_a_file_that_looks_like_a_lu
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn read_only_clone_of_a_mounted_disk_mounts_with_a_warning_that_its_journal_is_not_replayed()
+async fn mounting_a_disk_read_only_logs_a_warning_if_its_journal_has_changes_that_are_not_replayed()
 {
     for fs_type in FS_TYPES {
         let original = Node::with_filled_disk(fs_type).await;
@@ -114,7 +113,7 @@ async fn read_only_clone_of_a_mounted_disk_mounts_with_a_warning_that_its_journa
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn pod_cannot_write_if_the_publish_request_mount_option_access_mode_or_disk_is_read_only() {
+async fn pod_cannot_write_to_a_volume_if_any_setting_makes_the_volume_read_only() {
     let mut node = Node::with_filled_disk("ext4").await;
     let write =
         |node: &Node, pod| fs::write(node.path(pod).join("new"), "").map_err(|error| error.kind());
@@ -179,8 +178,7 @@ async fn node_publish_succeeds_while_the_filesystem_is_frozen_by_fsfreeze() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn filesystem_that_a_user_mounted_from_a_raw_block_volume_is_not_resized_or_unmounted_by_the_driver()
- {
+async fn driver_does_not_touch_a_filesystem_that_a_user_has_mounted_from_a_raw_block_volume() {
     let mut node = Node::with_filled_disk("xfs").await;
     node.mount = None;
     node.start_pod("pod").await;
@@ -207,8 +205,7 @@ async fn node_expand_returns_failed_precondition_if_the_volume_is_a_partition_th
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_unpublish_fails_and_deletes_nothing_if_the_target_path_contains_data_after_the_unmount()
- {
+async fn node_unpublish_refuses_to_delete_a_target_path_that_still_has_data_after_the_unmount() {
     let mut node = Node::with_filled_disk("ext4").await;
     for (mount, pod, file) in [(None, "device", "device"), (node.mount.clone(), "pod", "pod/lost")]
     {
@@ -253,7 +250,7 @@ async fn node_unstage_succeeds_after_the_symlink_to_the_device_was_removed() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_unstage_unmounts_but_does_not_detach_a_disk_whose_device_cannot_be_opened() {
+async fn node_unstage_does_not_detach_a_disk_if_its_device_file_cannot_be_opened() {
     let node = Node::with_filled_disk("ext4").await;
     node.stage().await.unwrap();
     node.sh("mv disk gone; ln -s disk disk");
@@ -263,7 +260,7 @@ async fn node_unstage_unmounts_but_does_not_detach_a_disk_whose_device_cannot_be
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn disk_that_only_one_node_can_reach_can_be_mounted_with_access_mode_read_write_many() {
+async fn node_local_disk_allows_read_write_many_because_all_its_pods_run_on_the_same_node() {
     let mut node = Node::with_filled_disk("ext4").await;
     node.storage.source = |dir| Disk::at(dir.join("disk")).local().into();
     node.mode = Mode::MultiNodeMultiWriter;
@@ -272,8 +269,8 @@ async fn disk_that_only_one_node_can_reach_can_be_mounted_with_access_mode_read_
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn read_only_node_publish_succeeds_on_a_target_that_an_older_driver_version_mounted_writable()
-{
+async fn read_only_node_publish_succeeds_if_an_older_driver_has_already_mounted_the_target_writable()
+ {
     let mut node = Node::with_filled_disk("ext4").await;
     node.mode = Mode::SingleNodeSingleWriter;
     for (mount, create_command) in [(node.mount.clone(), "mkdir"), (None, "touch")] {
@@ -291,8 +288,7 @@ async fn read_only_node_publish_succeeds_on_a_target_that_an_older_driver_versio
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn device_symlink_that_another_driver_left_at_the_target_is_removed_by_node_publish_and_unpublish()
- {
+async fn node_publish_and_unpublish_remove_a_leftover_device_symlink_at_the_target_path() {
     let mut node = Node::with_blank_disk("ext4");
     node.mount = None;
     node.mode = Mode::SingleNodeSingleWriter;
@@ -308,8 +304,8 @@ async fn device_symlink_that_another_driver_left_at_the_target_is_removed_by_nod
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_unstage_passes_the_mounted_device_to_the_detach_hook_even_if_the_driver_cannot_find_it()
- {
+async fn node_unstage_tells_the_driver_which_device_to_detach_even_if_the_driver_has_forgotten_it()
+{
     /// A driver whose `find` always returns `None`, and whose first `release_device` call fails.
     struct StorageThatFindsNothing {
         /// The path of a file that makes `release_device` fail while it exists. The failing call

@@ -16,7 +16,7 @@ async fn node_stage_formats_a_blank_disk_only_the_first_time() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_stage_does_not_format_a_disk_if_the_driver_does_not_say_whether_it_ever_had_data() {
+async fn node_stage_does_not_format_a_disk_if_the_driver_has_not_permitted_formatting() {
     struct StorageWithoutRecords(PathBuf);
     #[tonic::async_trait]
     impl Storage for StorageWithoutRecords {
@@ -40,7 +40,7 @@ async fn node_stage_does_not_format_a_disk_if_the_driver_does_not_say_whether_it
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_stage_mounts_nothing_if_the_driver_cannot_save_that_the_disk_is_no_longer_blank() {
+async fn node_stage_mounts_nothing_if_the_driver_fails_to_mark_a_new_disk_as_used() {
     for fs_type in FS_TYPES {
         let mut node = Node::with_blank_disk(fs_type);
         for (refused_record, is_untouched) in [(Record::Formatting, true), (Record::Used, false)] {
@@ -57,7 +57,7 @@ async fn node_stage_mounts_nothing_if_the_driver_cannot_save_that_the_disk_is_no
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_stage_does_not_format_a_previously_mounted_filesystem_even_if_the_driver_reports_it_blank()
+async fn node_stage_does_not_format_a_used_filesystem_even_if_the_driver_says_that_the_disk_is_blank()
  {
     for fs_type in FS_TYPES {
         let node = Node::with_filled_disk(fs_type).await;
@@ -107,7 +107,7 @@ async fn node_stage_does_not_format_a_disk_that_has_data_from_earlier_use_as_a_r
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_stage_with_an_unsupported_fs_type_or_access_mode_fails_and_leaves_the_disk_blank() {
+async fn node_stage_does_not_format_a_disk_if_the_fs_type_or_the_access_mode_is_unsupported() {
     for (fs_type, mode, code, text) in [
         ("btrfs", Mode::SingleNodeWriter, Code::InvalidArgument, "expected ext4 or xfs"),
         ("ext4", Mode::MultiNodeReaderOnly, Code::FailedPrecondition, "blank and read-only"),
@@ -123,7 +123,7 @@ async fn node_stage_with_an_unsupported_fs_type_or_access_mode_fails_and_leaves_
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_stage_does_not_format_a_disk_unless_it_has_the_serial_number_that_the_driver_gives() {
+async fn node_stage_formats_a_disk_only_if_it_has_the_serial_number_that_the_driver_expects() {
     let mut node = Node::with_blank_disk("ext4");
     node.sh("truncate --size=300M other");
     node.attach_loop_device("other");
@@ -145,7 +145,7 @@ fn node_with_unknown_record(fs_type: &str) -> Node {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn if_the_driver_does_not_track_blank_disks_an_all_zero_disk_is_formatted_with_its_mkfs_options()
+async fn node_stage_formats_an_all_zero_disk_if_the_driver_permits_formatting_disks_that_look_blank()
  {
     for fs_type in FS_TYPES {
         let mut node = node_with_unknown_record(fs_type);
@@ -161,8 +161,7 @@ async fn if_the_driver_does_not_track_blank_disks_an_all_zero_disk_is_formatted_
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn if_the_driver_does_not_track_blank_disks_a_disk_with_data_only_in_the_middle_is_not_formatted()
- {
+async fn node_stage_does_not_format_a_disk_that_has_zeros_at_both_ends_but_data_in_the_middle() {
     for fs_type in FS_TYPES {
         let node = node_with_unknown_record(fs_type);
         node.fill().await;
@@ -177,8 +176,7 @@ async fn if_the_driver_does_not_track_blank_disks_a_disk_with_data_only_in_the_m
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn if_the_driver_does_not_track_blank_disks_formatting_still_requires_a_matching_serial_number()
- {
+async fn node_stage_does_not_format_an_all_zero_disk_if_its_serial_number_cannot_be_verified() {
     let mut node = node_with_unknown_record("ext4");
     node.storage.source = |dir| Disk::at(dir.join("disk")).into();
     assert_fails(node.stage().await, Code::FailedPrecondition, "no serial number");

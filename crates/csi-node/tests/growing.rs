@@ -39,8 +39,7 @@ async fn assert_stays_small(node: &Node, reason: &str) {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_stage_without_cap_sys_resource_grows_ext4_while_unmounted_and_does_not_repeat_the_resize()
- {
+async fn node_stage_resizes_ext4_offline_if_the_driver_lacks_the_permission_for_an_online_resize() {
     // The last MiB is too small for a block group.
     let node = small_ext4("257M").await;
     for is_first in [true, false] {
@@ -96,7 +95,7 @@ async fn ext4_is_not_resized_offline_if_an_interruption_could_lose_data() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn read_only_node_stage_does_not_resize_or_modify_an_ext4_that_is_smaller_than_its_disk() {
+async fn node_stage_does_not_grow_an_ext4_filesystem_if_the_volume_is_read_only() {
     let mut node = small_ext4("256M").await;
     let before = node.sh("cksum image");
     node.set_options("ro");
@@ -108,7 +107,7 @@ async fn read_only_node_stage_does_not_resize_or_modify_an_ext4_that_is_smaller_
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn volume_health_reports_xfs_as_smaller_than_its_disk_until_node_expand_grows_it() {
+async fn volume_health_reports_a_problem_while_an_xfs_filesystem_is_smaller_than_its_disk() {
     let node = Node::with_filled_disk("xfs").await;
     node.start_pod("pod").await;
     resize_disk(&node, "500M");

@@ -19,8 +19,7 @@ async fn volume_health_reports_a_crashed_filesystem_and_does_not_unmount_it() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn volume_health_reports_no_problem_if_a_volume_is_unmounted_or_frozen_or_mounted_read_only()
-{
+async fn volume_health_does_not_treat_harmless_states_such_as_a_read_only_mount_as_problems() {
     for fs_type in FS_TYPES {
         let mut node = Node::with_filled_disk(fs_type).await;
         assert_eq!(node.health("pod").await, [""; 0]);

@@ -71,8 +71,7 @@ async fn node_unstage_fails_and_names_the_process_that_still_uses_the_disk() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_unstage_does_not_detach_a_disk_that_a_process_has_open_even_if_its_device_symlink_is_gone()
- {
+async fn node_unstage_does_not_detach_a_disk_in_use_even_if_the_symlink_to_its_device_is_gone() {
     let mut node = Node::with_filled_disk("ext4").await;
     node.stage().await.unwrap();
     let container = Container::start(&node, "exec 3<staging/file");
@@ -99,7 +98,7 @@ async fn node_unstage_does_not_detach_a_disk_that_a_process_has_open_even_if_its
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_stage_ignores_a_device_name_that_was_saved_before_a_reboot_and_now_belongs_to_another_disk()
+async fn node_stage_succeeds_if_another_disk_has_the_device_name_that_the_volume_had_before_a_reboot()
  {
     let node = Node::with_filled_disk("ext4").await;
     let other = Node::with_blank_disk("ext4");

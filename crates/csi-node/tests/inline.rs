@@ -61,8 +61,7 @@ async fn unpublish(node: &Node, pod: &str) {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn inline_volume_gets_its_files_only_at_the_first_node_publish_and_is_removed_at_node_unpublish()
- {
+async fn repeating_node_publish_does_not_rewrite_the_files_of_an_inline_volume() {
     let node = inline_node();
     publish(&node, "writer", 0, false).await.unwrap();
     publish(&node, "reader", 0, true).await.unwrap();
@@ -79,8 +78,7 @@ async fn inline_volume_gets_its_files_only_at_the_first_node_publish_and_is_remo
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn inline_volume_whose_files_were_only_partly_written_is_discarded_and_never_given_to_the_pod()
- {
+async fn pod_never_gets_an_inline_volume_whose_files_were_only_partly_written() {
     let node = inline_node();
     assert_fails(publish(&node, "pod", 2 << 20, false).await, Code::ResourceExhausted, "data");
     assert_eq!((node.mounts().len(), node.sh("ls -A")), (0, String::new()));
@@ -97,8 +95,8 @@ async fn inline_volume_whose_files_were_only_partly_written_is_discarded_and_nev
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn inline_volume_is_fully_unmounted_even_if_the_driver_keeps_it_open_and_the_target_was_a_symlink()
- {
+async fn node_unpublish_unmounts_an_inline_volume_even_if_the_driver_still_has_its_directory_open()
+{
     struct DriverWithOpenFile(Mutex<Option<File>>);
     #[tonic::async_trait]
     impl Inline for DriverWithOpenFile {
@@ -156,8 +154,7 @@ async fn new_inline_volume_is_rejected_if_all_inline_volumes_together_would_exce
 }
 
 #[tokio::test]
-async fn publishing_an_inline_volume_fails_with_filesystem_specific_mount_options_or_raw_block_access()
- {
+async fn node_publish_rejects_an_inline_volume_with_an_unsupported_mount_option_or_volume_mode() {
     let mut node = inline_node();
     node.set_options("size=1T");
     assert_fails(publish(&node, "pod", 0, false).await, Code::InvalidArgument, "\"size\"");

@@ -30,8 +30,8 @@ async fn node_stage_with_an_invalid_mount_option_fails_and_names_the_option() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn staging_a_read_only_many_volume_accepts_journal_and_quota_mount_options_and_writes_nothing()
- {
+async fn read_only_many_volume_is_mounted_without_disk_writes_even_if_it_has_journal_mount_options()
+{
     for (fs_type, options) in
         [("ext4", "commit=30,data=journal,journal_checksum,discard"), ("xfs", "usrquota,discard")]
     {
@@ -89,7 +89,7 @@ async fn node_stage_logs_a_warning_if_the_selinux_context_mount_option_has_no_ef
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn mount_options_override_the_error_behavior_stored_in_the_ext4_superblock() {
+async fn ext4_is_set_to_turn_read_only_after_an_error_unless_a_mount_option_says_otherwise() {
     let mut node = Node::with_filled_disk("ext4").await;
     for (stored, options, expected) in [
         ("-e continue", "", "errors=remount-ro"),

@@ -107,7 +107,7 @@ async fn node_stage_fails_if_the_mount_helper_hangs_or_exits_without_mounting_an
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn xfs_is_staged_and_expanded_while_the_mount_of_another_volume_hangs() {
+async fn xfs_volume_can_be_staged_and_expanded_even_if_the_mount_of_another_volume_hangs() {
     let other = node_with_filled_share().await;
     let mut node = Node::with_blank_disk("xfs");
     other.start_pod("pod").await;
@@ -141,8 +141,7 @@ async fn node_service_for_persistent_volumes_rejects_an_inline_volume_and_recomm
 
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
-async fn node_stage_succeeds_even_if_the_kernel_reuses_the_mount_id_of_another_volume_whose_disk_hangs()
- {
+async fn node_stage_succeeds_even_if_its_new_mount_reuses_the_id_of_an_earlier_mount_that_hung() {
     let server = node_with_filled_share().await;
     server.start_pod("pod").await;
     server.sh("mkfs.ext4 -q export/image 16M");
@@ -187,7 +186,7 @@ fn getters_of_the_volume_and_source_structs_return_the_values_that_the_structs_w
 }
 
 #[test]
-fn source_as_directory_returns_a_path_for_a_directory_and_none_for_a_disk_or_network_share() {
+fn volume_source_returns_a_directory_path_only_if_the_source_is_a_directory() {
     assert_eq!(Source::directory("/share/a").as_directory(), Some(Path::new("/share/a")));
     assert_eq!(Source::mount("nfs", "/share/a").as_directory(), None);
     assert_eq!(Source::from(Disk::at("/dev/sda")).as_directory(), None);

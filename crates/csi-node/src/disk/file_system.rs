@@ -215,7 +215,7 @@ pub(crate) fn damaged_filesystem_error(reason: &str) -> Status {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn mkfs_ext4_arguments_from_the_driver_get_nodiscard_inserted_into_each_dash_e_option_list() {
+    fn nodiscard_is_added_to_each_list_of_extended_options_that_the_driver_passes_to_mkfs_ext4() {
         let arguments = ["-E", "stride=2", "-i", "4096", "-Ediscard"].map(str::to_owned);
         let expected = "-E nodiscard,stride=2 -i 4096 -Enodiscard,discard";
         assert_eq!(super::without_discard(&arguments).join(" "), expected);

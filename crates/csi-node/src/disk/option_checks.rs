@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_mount_options_are_accepted_and_unknown_or_unsupported_options_are_rejected() {
+    fn mount_option_validation_accepts_only_options_that_are_known_and_supported() {
         let check = |fs, flags: &str| check_mount_options(fs, &[flags.to_owned()]);
         for flags in ["", "noatime", "noatime,data=journal", "x-systemd.automount", "discard,"] {
             check("ext4", flags).unwrap();

@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs mkfs.ext4 and mkfs.xfs"]
-    fn reading_the_superblock_of_a_new_filesystem_returns_its_type_size_and_sector_size() {
+    fn superblock_of_a_new_filesystem_is_parsed_into_the_values_that_mkfs_has_written() {
         for (mkfs, option, fs, sector_size) in [
             ("mkfs.ext4", "-b1024", FileSystem::Ext4, 1024),
             ("mkfs.ext4", "-b4096", FileSystem::Ext4, 4096),
@@ -295,8 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn filesystem_detection_does_not_call_a_disk_empty_if_it_has_data_after_a_first_block_of_zeros()
-    {
+    fn filesystem_detection_finds_data_on_a_disk_even_if_the_first_block_has_only_zeros() {
         for (offset, bytes, expected) in [
             (0, &b""[..], "got zeros;"),
             (BTRFS_SUPERBLOCK_OFFSET + 64, b"_BHRfS_M", "got Btrfs;"),

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn serial_number_of_each_kind_of_disk_is_read_from_sysfs_and_matches_only_the_right_value() {
+    fn serial_number_check_accepts_a_disk_only_if_sysfs_shows_the_expected_identifier() {
         for (file, content, right, wrong) in [
             ("serial", &b"vol-1"[..], "vol-1", "vol-"),
             ("device/serial", b"vol0a1    \n", "vol0a1", "vol0a12"),

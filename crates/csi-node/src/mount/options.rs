@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn parsing_mount_options_trims_spaces_keeps_quoted_commas_and_lets_the_later_option_win() {
+    fn list_of_mount_options_is_normalized_into_one_comma_separated_string() {
         for (entries, joined, is_read_only) in [
             (&["noatime, nodev ", " ro"][..], "noatime,nodev,ro", true),
             (&["ro", "rw"], "ro,rw", false),
@@ -345,7 +345,7 @@ mod tests {
         }
 
         #[test]
-        fn mount_options_from_the_user_cannot_swallow_the_read_only_option_that_is_appended_to_them(entries in prop::collection::vec(r#"(context=)?[a",= é]{0,6}"#, 0..4)) {
+        fn appended_read_only_option_stays_a_separate_mount_option_even_if_earlier_options_have_quotes(entries in prop::collection::vec(r#"(context=)?[a",= é]{0,6}"#, 0..4)) {
             if let Ok(options) = MountOptions::parse(&entries) {
                 let joined = options.with("ro").joined();
                 prop_assert_eq!(split_options(&joined).last(), Some("ro"));

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn node_expand_grows_ext4_even_if_its_first_entry_in_the_mount_table_is_read_only() {
+async fn node_expand_grows_ext4_even_if_the_first_of_its_two_mounts_is_read_only() {
     assert_virtual_machine();
     let node = Node::with_filled_disk("ext4").await;
     node.stage().await.unwrap();

@@ -79,7 +79,7 @@ fn node_with_nfs_share(directory: &str) -> Node {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn two_directories_of_one_nfs_export_can_be_mounted_as_a_read_only_and_a_writable_volume() {
+async fn writable_nfs_volume_stays_writable_if_another_volume_of_the_same_export_is_read_only() {
     let server = NfsServer::start("no_root_squash");
     let writable = node_with_nfs_share("a");
     let mut read_only = node_with_nfs_share("b");
@@ -103,7 +103,7 @@ async fn two_directories_of_one_nfs_export_can_be_mounted_as_a_read_only_and_a_w
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn an_nfs_directory_that_denies_access_to_root_can_be_published() {
+async fn node_publish_succeeds_on_an_nfs_directory_that_the_root_user_may_not_read() {
     let server = NfsServer::start("root_squash");
     server.sh("chown 1000:1000 a; chmod 700 a");
     let node = node_with_nfs_share("a");
@@ -116,8 +116,7 @@ async fn an_nfs_directory_that_denies_access_to_root_can_be_published() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn new_pod_sees_the_new_content_after_the_nfs_directory_of_its_volume_was_recreated_on_the_server()
- {
+async fn node_publish_mounts_the_new_nfs_directory_if_the_server_has_replaced_the_old_one() {
     let server = NfsServer::start("no_root_squash");
     let node = node_with_nfs_share("a");
     node.start_pod("old").await;

@@ -93,7 +93,7 @@ async fn node_publish_fails_while_the_scsi_disk_is_offline() {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn node_publish_of_ext4_with_an_aborted_journal_fails_until_the_old_pod_stops_using_the_volume()
+async fn node_publish_fails_while_another_pod_still_uses_an_ext4_filesystem_whose_journal_has_aborted()
  {
     // ext4 itself learns of the abort only at the next write.
     for has_noticed in [true, false] {
@@ -120,8 +120,7 @@ async fn node_publish_of_ext4_with_an_aborted_journal_fails_until_the_old_pod_st
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn node_publish_works_without_an_unstage_after_the_disk_reappears_under_another_device_name()
-{
+async fn node_publish_remounts_a_disk_that_has_reappeared_under_another_device_name() {
     let (disk, node) = ScsiDisk::in_use("dev_size_mb=64").await;
     fs::write(disk.sysfs("delete"), "1").unwrap();
     node.sh(&format!("echo '- - -' | tee {SCSI_DEBUG_DIR}/adapter*/host*/scsi_host/*/scan"));

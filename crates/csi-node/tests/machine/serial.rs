@@ -21,7 +21,7 @@ async fn assert_recognised(device: &str, serial: &str) {
 
 #[tokio::test]
 #[ignore = "needs interop/kernels"]
-async fn blank_virtio_scsi_and_nvme_disks_are_formatted_once() {
+async fn node_stage_recognizes_a_disk_by_its_serial_number_on_virtio_and_scsi_and_nvme() {
     for (device, serial) in
         [("/dev/vdb", "vol-virtio"), ("/dev/sda", WWID), ("/dev/nvme0n1", "vol-nvme")]
     {
