@@ -156,7 +156,9 @@ impl Agent {
         self.monitor.prober.agent_checks.clone()
     }
 
-    /// Runs the agent until SIGTERM or SIGINT. The kubelet then deregisters the driver.
+    /// Runs the agent, which registers the driver with the kubelet and serves the health endpoints,
+    /// until SIGTERM or SIGINT. The agent then removes its registration socket, so the kubelet
+    /// deregisters the driver.
     ///
     /// # Errors
     ///

@@ -102,8 +102,10 @@
 //! registers a driver that runs in another process and is written in any language. An agent can
 //! also run [checks](Agent::checks) for a driver whose Probe checks nothing.
 //!
-//! If [`AgentOptions::http_endpoint`] is set, `/metrics` serves Prometheus metrics. Add your own
-//! with [`Metrics`]. A [`Monitor`] lets your code watch readiness and registration.
+//! If [`AgentOptions::http_endpoint`] is set, an HTTP server offers `/healthz`, `/livez` and
+//! `/readyz`. These endpoints call Probe over the driver's socket, even if the driver runs in the
+//! same process. `/metrics` serves Prometheus metrics. Add your own with [`Metrics`]. A [`Monitor`]
+//! lets your code watch readiness and registration.
 //!
 //! # Features
 //!

@@ -172,7 +172,8 @@ impl Plugin {
     ///
     /// It takes a `ControllerService` of `csi-volumes`, or a `NodeService` or `InlineService` of
     /// `csi-node`. The library handles their calls as described for
-    /// [`controller_with`](Self::controller_with).
+    /// [`controller_with`](Self::controller_with), except that a `ControllerService` takes the
+    /// volume locks itself, and its own documentation gives the rules for locking.
     pub fn with(mut self, service: impl StorageService) -> Self {
         self.capabilities.expansion = self.capabilities.expansion.or(service.volume_expansion());
         self.storage_services.push(Box::new(service));
@@ -394,8 +395,13 @@ impl Plugin {
         self.checks.clone()
     }
 
-    /// Reports the driver as broken if it is still starting after this time. There is no limit by
-    /// default.
+    /// Reports the driver as broken if it is still in its startup and not ready after this time.
+    /// There is no limit by default.
+    ///
+    /// The startup ends when all parts of the [readiness](Self::readiness), including the checks,
+    /// are ready for the first time. A driver without parts is ready, but stays in its startup
+    /// until a part is set to ready. If its first part is set to waiting after the timeout, that
+    /// driver is reported as broken immediately.
     pub fn startup_timeout(self, timeout: Duration) -> Self {
         self.readiness.set_startup_timeout(timeout);
         self
@@ -424,6 +430,9 @@ impl Plugin {
     /// health, unpublish or unstage still pass, so pods can terminate.
     ///
     /// Kubernetes calls a driver regardless of Probe, and retries failed calls.
+    ///
+    /// This setting is independent of the controllers' flag `--gate-on-readiness`, which pauses the
+    /// controllers, such as the provisioner, while the driver is not ready.
     pub fn gate_on_readiness(mut self) -> Self {
         self.gate_on_readiness = true;
         self

@@ -5,7 +5,9 @@
 //! 1. [`readiness_gate`] rejects the call while the driver is not ready, if the driver has turned
 //!    the gate on.
 //! 2. [`managed_service`] checks the capability, validates the request with [`request_checks`],
-//!    takes the volume's lock from [`locks`], and runs the driver's method on a new thread.
+//!    takes the volume's lock from [`locks`], and runs the driver's method on a new thread. The
+//!    Controller service of `csi-volumes` takes its locks itself, so [`managed_service`] takes no
+//!    lock for that service.
 //!
 //! [`default_node`] implements the Node calls that a driver may omit. [`node_info`] validates node
 //! IDs and topologies, and [`mounts`] reads the mount table.

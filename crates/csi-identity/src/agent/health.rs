@@ -8,6 +8,17 @@
 //! | `/healthz/leader-election` | the controllers work or wait for a Lease, or there are none | 500 |
 //! | `/registrationz` | the kubelet has registered the driver | 404 without a socket, else 503 |
 //! | `/metrics` | always | |
+//!
+//! The *agent's checks* are the background checks of a standalone [`Agent`](crate::Agent). Inside a
+//! [`Plugin`](crate::Plugin) there are none, because the results of the plugin's checks arrive
+//! through Probe.
+//!
+//! The table has two exceptions:
+//!
+//! - With `healthz_of_registration`, `/healthz` does not call Probe. It returns 200 if the
+//!   registration socket exists, and otherwise 404, as node-driver-registrar does.
+//! - Inside a `Plugin`, `/livez` fails permanently after the kubelet's mounted registration
+//!   directory was deleted, so that Kubernetes restarts the container.
 
 mod connections;
 

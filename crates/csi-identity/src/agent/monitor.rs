@@ -59,7 +59,8 @@ impl Monitor {
     ///
     /// A Probe response with `ready: false` becomes [`Readiness::waiting`]. A missing response, or
     /// an error other than UNIMPLEMENTED, becomes [`Readiness::broken`]. Without
-    /// [`keep_probing`](Self::keep_probing), only health requests and the registration call Probe.
+    /// [`keep_probing`](Self::keep_probing), only health requests, the registration and scrapes of
+    /// `/metrics` call Probe. A scrape calls Probe only if there is no result from the last 10 s.
     pub fn readiness(&self) -> watch::Receiver<Option<Readiness>> {
         self.prober.readiness()
     }

@@ -55,8 +55,9 @@ pub(crate) struct Prober {
     /// The handle tells why the driver is not ready, which a Probe response with `ready: false`
     /// does not.
     in_process_readiness: Option<ReadinessHandle>,
-    /// The results of the background health checks that the `Agent` runs. They are combined with
-    /// the result of the driver's Probe.
+    /// The results of the background health checks that a standalone `Agent` runs. They are
+    /// combined with the result of the driver's Probe. Inside a `Plugin` this handle is empty,
+    /// because the results of the plugin's checks arrive through Probe.
     pub(crate) agent_checks: ReadinessHandle,
     /// The socket of the driver and the timeout for calling its Probe. No Probe call starts until
     /// this value is set.
@@ -68,7 +69,9 @@ pub(crate) struct Prober {
     /// has timed out.
     slow_probe_timeout: Mutex<Duration>,
     history: Mutex<ProbeHistory>,
-    /// The published readiness of the driver, or `None` before the first result.
+    /// The driver's readiness as a `Monitor` shows it, or `None` before the first result. This
+    /// value is a copy that is derived from the latest Probe result and from `agent_checks`. The
+    /// driver stores its own readiness in its `ReadinessHandle`.
     readiness: watch::Sender<Option<Readiness>>,
     /// The published list of storage problems that leave the driver ready, as one line, or `None`
     /// if there are none. The problems come from Probe and from the background checks.

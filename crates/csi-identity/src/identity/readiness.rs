@@ -4,9 +4,10 @@
 //! waiting or broken, and the driver has the state of its worst part. A part can also have a
 //! [`Fault`], which is reported but leaves the driver ready.
 //!
-//! The driver is in its *startup* until all parts are ready at the same time, and never returns to
-//! the startup. Two settings make a waiting driver broken, and both apply only during the startup:
-//! the startup timeout, and `fail_while_starting`.
+//! The driver begins in its *startup*. The startup ends for good when a part is set or removed, and
+//! all parts are then ready. A driver without parts is therefore ready, but stays in its startup
+//! until a part is set to ready. Two settings make a waiting driver broken, and both apply only
+//! during the startup: the startup timeout, and `fail_while_starting`.
 
 #![allow(deprecated, reason = "other modules use the constructors of `Readiness`")]
 
@@ -67,8 +68,12 @@ impl Readiness {
         }
     }
 
-    /// Returns whether the driver needs a restart, which is the state that [`Readiness::broken`]
-    /// creates.
+    /// Returns whether this is the state that [`Readiness::broken`] creates, in which Probe returns
+    /// an error.
+    ///
+    /// This state usually means that the driver needs a restart. But with
+    /// [`Plugin::fail_while_starting`](crate::Plugin::fail_while_starting), a driver that only
+    /// waits during its startup has this state too, and `/livez` still passes.
     pub fn is_broken(&self) -> bool {
         matches!(self, Self::NotReady(_))
     }
@@ -94,10 +99,10 @@ impl Readiness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// The affected part of the storage works with limits, for example because the part is full or
-    /// read-only.
+    /// A component of the storage, such as a disk or a pool, works only partly. For example, the
+    /// disk is full or read-only.
     Degraded(String),
-    /// The affected part of the storage does not work at all.
+    /// A component of the storage, such as a disk or a pool, does not work at all.
     Unreachable(String),
 }
 
@@ -172,8 +177,9 @@ struct ReadinessState {
     /// The current storage problems that leave the driver ready, by the name of the affected
     /// component.
     faults: BTreeMap<String, Fault>,
-    /// Whether the driver's startup is over. The startup ends when the driver is ready for the
-    /// first time.
+    /// Whether the driver's startup is over. The startup ends when a component is set or removed,
+    /// and all components are then ready. A driver that has never had a component is ready, but is
+    /// still in its startup.
     has_started: bool,
     /// The time at which the driver's startup began.
     created_at: Instant,
@@ -356,7 +362,9 @@ impl ReadinessHandle {
         self.0.borrow().parts.values().any(|part_state| *part_state == PartState::Unchecked)
     }
 
-    /// Returns whether the driver has been ready at least once, which ends its startup.
+    /// Returns whether the driver's startup is over, which means that all its components were ready
+    /// after one of them was set or removed. Returns `false` for a driver that has never had a
+    /// component, although that driver is ready.
     pub(crate) fn has_started(&self) -> bool {
         self.0.borrow().has_started
     }

@@ -10,7 +10,8 @@ use rustls::{DigitallySignedStruct, RootCertStore};
 pub(super) struct PublicKey {
     /// The DER-encoded identifier of the key's algorithm.
     algorithm: Vec<u8>,
-    /// The key itself, in the encoding of its algorithm.
+    /// The bytes of the public key, from the certificate's field `subjectPublicKey`. Their format
+    /// depends on the algorithm: for example, a DER-encoded modulus and exponent for RSA.
     bytes: Vec<u8>,
 }
 
