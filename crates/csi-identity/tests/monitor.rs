@@ -166,8 +166,8 @@ async fn healthz_returns_200_while_a_readiness_monitor_is_stuck_on_another_tokio
 }
 
 #[tokio::test]
-async fn monitor_reports_a_running_driver_as_registered_and_clears_the_registration_when_it_stops()
-{
+async fn readiness_monitor_reports_a_running_driver_as_registered_and_a_stopped_driver_as_not_registered()
+ {
     let node = TestNode::new();
     let plugin = new_plugin().node_id("node-1").unwrap();
     let monitor = plugin.monitor();

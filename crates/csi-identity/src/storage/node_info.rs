@@ -185,8 +185,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_topology_key_is_lower_case_and_drops_the_word_topology_if_the_driver_name_is_too_long()
-    {
+    fn node_topology_key_has_the_driver_name_in_lower_case_and_at_most_63_characters_before_the_slash()
+     {
         assert_eq!(node_topology_key("Disk.acme.io"), "topology.disk.acme.io/node");
         let fits = "a".repeat(54);
         let long = "a".repeat(63);
