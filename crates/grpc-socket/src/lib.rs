@@ -23,9 +23,13 @@
 //! state the cause, such as a missing directory, missing permissions, or a server that does not
 //! speak gRPC.
 //!
-//! The crate supports only Linux. It re-exports [`tonic`], [`hyper`] and [`tokio`], because their
-//! types are part of its API. Before 1.0, it moves to a new major version of these crates only in a
-//! new minor version of its own.
+//! The crate is tested on Linux. It also compiles for macOS, but has not run there yet. On macOS, a
+//! socket's path can have at most 103 bytes instead of 107, and [`PathWatch`] polls instead of
+//! using inotify.
+//!
+//! The crate re-exports [`tonic`], [`hyper`] and [`tokio`], because their types are part of its
+//! API. Before 1.0, it moves to a new major version of these crates only in a new minor version of
+//! its own.
 
 mod authority;
 mod connect;

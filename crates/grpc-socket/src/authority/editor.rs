@@ -148,17 +148,20 @@ const PRIORITY_FLAG: u8 = 0x20;
 // The number of leading zero bits in the first byte gives the kind of a header field (HPACK,
 // section 6).
 
-/// The kind of an HPACK header field that only refers to an entry of a table.
+/// The number of leading zero bits in an HPACK header field that only refers to an entry of a table
+/// (bit pattern `1`).
 const INDEXED_FIELD: u32 = 0;
 
-/// The kind of an HPACK header field that has a literal value and is added to the dynamic table.
+/// The number of leading zero bits in an HPACK header field that has a literal value and is added
+/// to the dynamic table (bit pattern `01`).
 const LITERAL_WITH_INDEXING: u32 = 1;
 
-/// The kind of the HPACK instruction that changes the size of the dynamic table.
+/// The number of leading zero bits in the HPACK instruction that changes the size of the dynamic
+/// table (bit pattern `001`).
 const TABLE_SIZE_UPDATE: u32 = 2;
 
-/// The kind of an HPACK header field that has a literal value and is not added to the dynamic
-/// table.
+/// The minimum number of leading zero bits in an HPACK header field that has a literal value and is
+/// not added to the dynamic table (bit pattern `0000` or `0001`).
 const LITERAL_WITHOUT_INDEXING: u32 = 3;
 
 /// The index of `:authority` in HPACK's static table (HPACK, appendix A).

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use rustix::io::{Errno, FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType};
 
-/// The path of a socket file. POSIX cannot open a socket file, so no handle is available.
+/// A socket file, identified by its path. The Linux version of this type holds an `O_PATH` file
+/// descriptor instead, but POSIX has no way to open a socket file.
 pub(super) struct SocketFile(PathBuf);
 
 impl SocketFile {
