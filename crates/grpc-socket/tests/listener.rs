@@ -47,7 +47,7 @@ async fn bind_replaces_an_old_socket_file_on_which_no_process_listens() {
 }
 
 #[tokio::test]
-async fn binding_in_a_kubelet_watched_directory_keeps_the_temporary_file_until_the_first_client_connects()
+async fn socket_in_a_kubelet_watched_directory_also_keeps_its_temporary_name_until_the_first_client_connects()
  {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = endpoint(&directory);

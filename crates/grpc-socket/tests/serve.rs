@@ -74,8 +74,8 @@ async fn the_server_cancels_a_call_when_its_client_disconnects() {
 }
 
 #[tokio::test]
-async fn server_disconnects_a_client_that_violates_a_connection_limit_and_keeps_serving_the_others()
-{
+async fn server_disconnects_only_clients_that_exceed_max_connections_or_never_send_data_or_send_garbage()
+ {
     let limits = Limits {
         max_connections: 2,
         preface_timeout: Duration::from_millis(100),
