@@ -199,10 +199,11 @@ fn move_volume(
     Ok(change)
 }
 
-/// Fails if a pod on `node` uses the PVC. Pods in the phase Succeeded or Failed do not count, and
-/// neither do pods whose Node object was deleted.
+/// Fails if a pod on `node` uses the PVC. That pod may still write to the volume's disk on `node`,
+/// and Kubernetes never moves a pod to another node.
 ///
-/// Such a pod may still write to the old disk, and Kubernetes never moves a pod to another node.
+/// Pods in the phase Succeeded or Failed do not count, and neither do pods whose Node object was
+/// deleted.
 fn check_no_pod_on_node(cluster: &ClusterState, pvc: &ApiObject, node: &str) -> Result<(), String> {
     for pod in cluster.pods_using(pvc) {
         let has_finished = ["Succeeded", "Failed"].contains(&pod.string_at("/status/phase"));
