@@ -162,7 +162,7 @@ async fn a_second_driver_with_the_same_data_directory_is_live_but_not_ready_unti
 }
 
 #[tokio::test]
-async fn when_the_first_driver_exits_a_waiting_second_driver_takes_over_the_csi_socket_and_still_serves_http()
+async fn a_second_driver_serves_http_while_it_waits_and_takes_over_the_csi_socket_when_the_first_driver_exits()
  {
     let mut first = TestNode::start().await;
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();

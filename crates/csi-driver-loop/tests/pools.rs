@@ -424,7 +424,7 @@ async fn no_volume_is_created_in_the_mount_point_of_an_unmounted_disk() {
 }
 
 #[tokio::test]
-async fn create_volume_works_after_a_crash_leaves_an_outdated_state_file_meant_for_older_driver_versions()
+async fn create_volume_works_after_a_crash_even_if_an_outdated_state_file_says_that_an_empty_pool_has_volumes()
  {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
     let volume = pools.create("one", "").await.unwrap();

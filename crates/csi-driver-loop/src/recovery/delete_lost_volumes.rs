@@ -270,7 +270,8 @@ mod tests {
     }
 
     #[test]
-    fn delete_lost_volumes_command_keeps_recreated_pvcs_and_pvs_of_other_nodes_and_drivers() {
+    fn delete_lost_volumes_command_deletes_neither_a_recreated_pvc_nor_a_pv_of_another_node_or_driver()
+     {
         let mut cluster = cluster_with_missing_disk();
         cluster.edit(ObjectKind::Pvc, "lost")["metadata"]["uid"] = "newer".into();
         cluster.add_pod("newer", "node-2", "lost");
