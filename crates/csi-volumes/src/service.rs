@@ -95,7 +95,7 @@ use crate::{
 /// | A lookup is cancelled | at the deadline, but not within 5 s | at the deadline, but not within 5 s |
 /// | A change is cancelled | never | after [`Remote::time_limit`] |
 /// | A method is reported as stuck | after 2 minutes | after twice the time limit, and at least 2 minutes |
-/// | Probe then reports | ready, with a fault | not ready, so a liveness probe on `/healthz` restarts the driver |
+/// | Probe then reports | ready, with a fault | an error (`Readiness::broken`), so a liveness probe on `/healthz` or `/livez` restarts the driver |
 ///
 /// The service logs cancelled and stuck methods. The metrics are `csi_driver_cancelled_calls_total`
 /// and `csi_driver_stuck_calls`. [`Call::uninterrupted`] exempts long work.
@@ -116,8 +116,9 @@ use crate::{
 ///   give this ID to a volume of another client.
 /// - If a snapshot disappears during its upload, the service returns INTERNAL. After a restart, the
 ///   service cannot know about the upload, and takes the snapshot again.
-/// - The service assumes that a lookup never shows an older state than the previous lookup, and
-///   that a cancelled request has no effect later than [`Remote::lag`].
+/// - The service assumes that all lookups show a change once [`Remote::lag`] has passed. Until
+///   then, a lookup may show an older state than the previous lookup. The service also assumes that
+///   a cancelled request has no effect later than the lag.
 /// - A volume that stays [busy](Volume::busy) or [pending](Volume::pending) can be neither detached
 ///   nor deleted. If the backend can get stuck in such a state, stop setting `busy` after some
 ///   time.

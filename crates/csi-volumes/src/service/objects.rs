@@ -220,6 +220,8 @@ impl<V: Volumes> ControllerService<V> {
         call: &Call,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
+        // No confirmation is needed here, because the state machine of the creation polls for the
+        // new object itself.
         let result = self.change_and_confirm(method, name, call, work, no_confirmation()).await;
         // Even a refusal can come from an operation that has left a failed object.
         if result.is_err() {
@@ -272,7 +274,7 @@ impl<V: Volumes> ControllerService<V> {
 
 /// Returns `Ok(None)` immediately. Pass this future as the `confirm` argument of
 /// `change_and_confirm` if the service cannot poll for the result of a change, such as new volume
-/// attributes.
+/// attributes, or if the caller polls itself, as for a creation.
 pub(super) async fn no_confirmation() -> Result<Option<ConfirmedChange>, Status> {
     Ok(None)
 }

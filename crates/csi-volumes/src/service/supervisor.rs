@@ -133,9 +133,9 @@ impl MethodSupervisor {
         }
     }
 
-    /// Returns a watchdog future that reports a driver method as stuck after the method has run for
-    /// twice its time limit, and for at least two minutes. Dropping the future withdraws the
-    /// report.
+    /// Returns a watchdog future that reports a driver method as stuck once the method has run too
+    /// long. The threshold is twice the method's time limit or two minutes, whichever is longer.
+    /// Dropping the future withdraws the report.
     fn watch_for_stuck_method(
         &self,
         description: String,
@@ -164,14 +164,15 @@ struct StuckReport {
     reports: Arc<SupervisorReports>,
     /// The message that says which method is stuck, and for how long.
     text: String,
-    /// Whether the stuck driver method makes the plugin not ready, so that the liveness probe
-    /// restarts the driver. If false, the plugin stays ready and only reports a fault.
+    /// Whether the stuck driver method sets the plugin's readiness to `Readiness::broken`, so that
+    /// Probe returns an error and the liveness probe restarts the driver. If false, the plugin
+    /// stays ready and only reports a fault.
     needs_restart: bool,
 }
 
 impl StuckReport {
     /// Adds the message `text` to the list of stuck driver methods, until the returned guard is
-    /// dropped. `needs_restart` says whether the plugin becomes not ready.
+    /// dropped. `needs_restart` says whether the plugin's readiness becomes `Readiness::broken`.
     fn report(reports: Arc<SupervisorReports>, text: String, needs_restart: bool) -> Self {
         let stuck = Self { reports, text, needs_restart };
         stuck.update(|stuck_methods| stuck_methods.push(stuck.text.clone()));

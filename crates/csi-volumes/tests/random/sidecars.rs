@@ -93,8 +93,11 @@ impl Sidecars {
         sleep((first * (1 << failures.min(11))).min(longest)).await;
     }
 
-    /// Sends one gRPC call to the driver, and checks that the call ends in time and returns an
-    /// allowed error code. After the sidecar's timeout, the call continues in the driver.
+    /// Sends one gRPC call to the driver, and checks that any error has a code that CSI allows.
+    ///
+    /// After the sidecar's timeout, this function returns DEADLINE_EXCEEDED, which does not fail
+    /// the test. The call continues in the driver, and fails the test if it runs longer than
+    /// [`LONGEST_CALL`].
     ///
     /// `subject` says what the call is about: a name, an ID, or a volume ID and a node separated by
     /// a space.
