@@ -196,7 +196,7 @@ impl<V: Volumes, T: StorageObject> CreationAttempt<'_, V, T> {
         let is_resumed = self.object.is_some();
         let created = request.create(self.object.take(), token).await?;
         let id = created.id().to_owned();
-        self.service.names.release(T::KIND, &id);
+        self.service.names.forget_names_of_id(T::KIND, &id);
         self.service.recent.add(T::KIND, &id, ChangeEffect::Exists);
         if is_resumed {
             // Until the lag has passed, a lookup may still show the object as unfinished.

@@ -98,7 +98,7 @@ impl NameRecords {
 
     /// Forgets which names belong to this volume or snapshot ID. Call this after the object was
     /// deleted, or after the backend has reused the ID for a new object.
-    pub(super) fn release(&self, kind: &'static str, id: &str) {
+    pub(super) fn forget_names_of_id(&self, kind: &'static str, id: &str) {
         let mut table = self.0.lock();
         let names = table.by_id.remove(&IdKey { kind, id: id.to_owned() }).unwrap_or_default();
         for name in names {
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replacement_for_a_refused_idempotency_token_stays_the_same_until_the_driver_restarts()
+    async fn retries_of_a_creation_that_the_cloud_refused_share_one_idempotency_token_until_a_restart_or_new_refusal()
      {
         let names = NameRecords::default();
         let second = token(&names, 1);
@@ -240,7 +240,7 @@ mod tests {
         for (kind, name, id, _) in cases {
             store(&names, kind, name, id);
         }
-        names.release("volume", "1");
+        names.forget_names_of_id("volume", "1");
         for (kind, name, _, expected) in cases {
             assert_eq!(names.entry(kind, name).record.last_id(), expected, "{kind} {name}");
         }
@@ -254,7 +254,7 @@ mod tests {
         let start = Instant::now();
         for number in 0..50_000 {
             let id = format!("vol-{number}");
-            names.release("volume", &id);
+            names.forget_names_of_id("volume", &id);
             store(&names, "volume", &number.to_string(), &id);
             assert!(start.elapsed() < Duration::from_secs(15), "after {number} volumes");
         }

@@ -239,7 +239,7 @@ impl<V: Volumes> ControllerService<V> {
     ) -> Result<(), Status> {
         let _lock = self.declared.locks.try_lock(id)?;
         self.delete_object::<T>(id, call).await?;
-        self.names.release(T::KIND, id);
+        self.names.forget_names_of_id(T::KIND, id);
         Ok(())
     }
 
