@@ -304,8 +304,8 @@ async fn node_publish_and_unpublish_remove_a_leftover_device_symlink_at_the_targ
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn node_unstage_tells_the_driver_which_device_to_detach_even_if_the_driver_has_forgotten_it()
-{
+async fn node_unstage_tells_the_driver_which_device_to_detach_even_if_the_driver_cannot_find_the_volume()
+ {
     /// A driver whose `find` always returns `None`, and whose first `release_device` call fails.
     struct StorageThatFindsNothing {
         /// The path of a file that makes `release_device` fail while it exists. The failing call

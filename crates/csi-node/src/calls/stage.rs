@@ -64,8 +64,8 @@ pub(crate) async fn stage(
         None => error,
     };
     let is_raw_disk = volume.is_block && matches!(source.kind, SourceKind::Disk(_));
-    let was_staged = false;
-    let result = set_up_staging_path(storage, volume, source, was_staged, timeout).await;
+    let is_restaging = false;
+    let result = set_up_staging_path(storage, volume, source, is_restaging, timeout).await;
     let Err(error) = result.map(drop).map_err(add_advice) else { return Ok(()) };
     if is_raw_disk {
         // The staging path of a raw block volume does not show whether pods use the volume, so
@@ -83,8 +83,8 @@ pub(crate) async fn stage_again(
     timeout: Duration,
 ) -> Result<StagedVolume, Status> {
     let source = storage.attach(volume).await.map_err(with_cleanup_code)?;
-    let was_staged = true;
-    set_up_staging_path(storage, volume, source, was_staged, timeout)
+    let is_restaging = true;
+    set_up_staging_path(storage, volume, source, is_restaging, timeout)
         .await
         .map_err(with_cleanup_code)
 }
@@ -108,13 +108,13 @@ pub(crate) fn combined_mount_options(
 
 /// Brings an attached volume into the staged state: formats, mounts and grows it as needed.
 ///
-/// `was_staged` says whether the volume was staged on this node before. If so, a disk that only
+/// `is_restaging` says whether the volume was staged on this node before. If so, a disk that only
 /// looks blank is not formatted. The driver must also have stored that the disk never had data.
 async fn set_up_staging_path(
     storage: &dyn Storage,
     volume: &NodeVolume,
     source: Source,
-    was_staged: bool,
+    is_restaging: bool,
     timeout: Duration,
 ) -> Result<StagedVolume, Status> {
     let id = &volume.id;
@@ -153,7 +153,7 @@ async fn set_up_staging_path(
             // A disk that was unmounted earlier may be this same disk under its previous name.
             lost_disk::wait_and_forget(staging_path, disk, timeout)?;
             if let Some(device) = disk {
-                format::format_if_blank(storage, volume, device, has_serial, was_staged, timeout)
+                format::format_if_blank(storage, volume, device, has_serial, is_restaging, timeout)
                     .await?;
             }
             if volume.is_block {

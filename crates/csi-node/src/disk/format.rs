@@ -32,14 +32,14 @@ const SAMPLE_BYTES: u64 = 64 << 10;
 /// the disk may have data ([`Record::Used`]), so that it is never formatted again.
 ///
 /// A pod may get the disk only after this function has succeeded. `has_serial` says whether the
-/// driver has given a serial number for the disk, and `was_staged` whether the volume was staged on
+/// driver has given a serial number for the disk, and `is_restaging` whether the volume was staged on
 /// this node before.
 pub(crate) async fn format_if_blank(
     storage: &dyn Storage,
     volume: &NodeVolume,
     device: &BlockDevice,
     has_serial: bool,
-    was_staged: bool,
+    is_restaging: bool,
     timeout: Duration,
 ) -> Result<(), Status> {
     let id = &volume.id;
@@ -53,7 +53,7 @@ pub(crate) async fn format_if_blank(
         record == Record::Used
     } else {
         // If the first block has data but no filesystem, the mount reports that later.
-        was_staged || volume.is_block || !is_zero(&device.read(0, IO_BLOCK_SIZE)?)
+        is_restaging || volume.is_block || !is_zero(&device.read(0, IO_BLOCK_SIZE)?)
     };
     if is_used {
         return Ok(());
