@@ -3,9 +3,10 @@
 //! Publishing first makes sure that the volume is staged and works, and stages it again if not.
 //! It then bind-mounts the staging path, or the device file of a raw block volume, at the target.
 //!
-//! Publishing succeeds only if the target then has this volume with the requested flags. Otherwise
-//! a pod could write into an empty directory of the node. After a failure, the target is removed,
-//! unless it was mounted before the call: a running pod may be using it.
+//! Publishing succeeds only if the target then has this volume. Otherwise a pod could write into an
+//! empty directory of the node. The mount must also have the requested flags, except for an
+//! existing raw block target. After a failure, the target is removed, unless it was mounted before
+//! the call: a running pod may be using it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -133,7 +134,6 @@ fn mount_for_pod(
             return Err(Status::failed_precondition(reason));
         }
     };
-    // The kernel ignores `ro` for device files, so the container runtime has to refuse writes.
     let wanted = PathStat { flags: options.flags().apply(source_stat.flags), ..source_stat };
 
     remove_temporary_mount(target.path, timeout)?;
@@ -144,6 +144,8 @@ fn mount_for_pod(
         if existing.is_read_only() && !wanted.is_read_only() {
             return Err(Status::already_exists(format!("{id} is published read-only")));
         }
+        // A raw block target is kept even if its flags differ. The kernel ignores `ro` for device
+        // files, so the container runtime has to refuse writes.
         if existing == wanted || volume.is_block {
             return target.caller.check_sees_mount(&mount_point, existing, timeout);
         }

@@ -8,9 +8,10 @@
 //!
 //! Finally, a writable filesystem grows to the size of its disk. A raw block volume is not mounted.
 //!
-//! After a failure, the volume is released (detached from the node by `Storage::release`) only if
-//! no pod can be using it. Otherwise the error gets a code that makes the kubelet call
-//! NodeUnstageVolume later.
+//! If `Storage::attach` fails during the first staging, its error is returned unchanged and nothing
+//! is undone. After any other failure, the volume is released (detached from the node by
+//! `Storage::release`) only if no pod can be using it. Otherwise the error gets a code that makes
+//! the kubelet call NodeUnstageVolume later.
 
 use std::fs;
 use std::path::Path;
@@ -47,7 +48,9 @@ pub(crate) struct StagedVolume {
 
 /// Handles NodeStageVolume: attaches a volume and mounts it at its staging path.
 ///
-/// If the first staging of a filesystem volume fails, this function unstages the volume again.
+/// If the first staging of a filesystem volume fails after `Storage::attach` has succeeded, this
+/// function unstages the volume again. If that `Storage::attach` itself fails, its error is
+/// returned unchanged and nothing is undone.
 pub(crate) async fn stage(
     storage: &dyn Storage,
     volume: &NodeVolume,
@@ -108,8 +111,9 @@ pub(crate) fn combined_mount_options(
 
 /// Brings an attached volume into the staged state: formats, mounts and grows it as needed.
 ///
-/// `is_restaging` says whether the volume was staged on this node before. If so, a disk that only
-/// looks blank is not formatted. The driver must also have stored that the disk never had data.
+/// `is_restaging` is true only if the staging path already had a mount, or if NodePublishVolume
+/// stages the volume again. A disk that looks blank is then formatted only if the driver has stored
+/// that the disk never had data.
 async fn set_up_staging_path(
     storage: &dyn Storage,
     volume: &NodeVolume,

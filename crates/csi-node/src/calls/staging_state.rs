@@ -63,6 +63,8 @@ impl StagingState {
             SourceKind::Disk(device) if stat.device == device.number => {
                 let superblock =
                     inspect::call_on_disk(device, timeout, read_superblock_with_retry)??;
+                // While ext4 is mounted writable, the kernel clears `needs_recovery` only during a
+                // freeze. A read-only mount also lacks the flag, but does not use `is_frozen`.
                 is_frozen = superblock.needs_recovery == Some(false);
                 stat.inode == superblock.root_inode
             }

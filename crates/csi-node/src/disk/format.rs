@@ -32,8 +32,8 @@ const SAMPLE_BYTES: u64 = 64 << 10;
 /// the disk may have data ([`Record::Used`]), so that it is never formatted again.
 ///
 /// A pod may get the disk only after this function has succeeded. `has_serial` says whether the
-/// driver has given a serial number for the disk, and `is_restaging` whether the volume was staged on
-/// this node before.
+/// driver has given a serial number for the disk. `is_restaging` is true only if the staging path
+/// already had a mount, or if NodePublishVolume stages the volume again.
 pub(crate) async fn format_if_blank(
     storage: &dyn Storage,
     volume: &NodeVolume,
