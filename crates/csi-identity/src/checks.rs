@@ -392,8 +392,8 @@ impl Check {
         has_passed == streak.is_passing
     }
 
-    /// Returns the readiness that a failure of this check causes. Before the driver has been ready
-    /// once (`has_started` is false), the result is always `Readiness::waiting`.
+    /// Returns the readiness that a failure of this check causes. Until the driver's startup is
+    /// over (`has_started` is false), the result is always `Readiness::waiting`.
     fn readiness_after_failure(&self, reason: String, has_started: bool) -> Readiness {
         if has_started && self.on_failure == OnFailure::Error {
             Readiness::broken(reason)
