@@ -49,7 +49,7 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
         node_ids: NodeIdCache::default(),
         disks: PvDiskIndex::watch(
             &context.driver,
-            list_volumes_check::is_possible(&context.driver),
+            list_volumes_check::is_supported_by(&context.driver),
             watches,
         ),
     });
@@ -100,7 +100,7 @@ fn next_step(
         };
     }
     // Without it, the volume has never been attached, or is detached by now.
-    let is_protected = attachment.finalizers().contains(&finalizer(driver));
+    let is_protected = attachment.finalizers().contains(&attacher_finalizer(driver));
     if is_protected { AttachmentStep::Detach } else { AttachmentStep::Nothing }
 }
 
@@ -117,7 +117,7 @@ fn has_error(attachment: &VolumeAttachment) -> bool {
 
 /// Keeps a VolumeAttachment until its volume is detached, and a PersistentVolume as long as one needs
 /// it.
-fn finalizer(driver: &DriverInfo) -> String {
+fn attacher_finalizer(driver: &DriverInfo) -> String {
     format!("external-attacher/{}", sanitize_name(&driver.name))
 }
 
@@ -142,7 +142,7 @@ impl Reconciler for AttachmentReconciler {
         let attachment = match cached {
             CacheLookup::NeedsWork(attachment) => attachment,
             CacheLookup::NeedsNothing if !self.findings.lock().contains_key(id) => return Ok(()),
-            _ => Box::new(self.attachments().get(&id.key.name).await?),
+            _ => Box::new(self.attachment_api().get(&id.key.name).await?),
         };
         call_tracking::set_call_node(&attachment.spec.node_name);
         let finished = match self.next_step(&attachment) {
@@ -153,7 +153,7 @@ impl Reconciler for AttachmentReconciler {
             }
             AttachmentStep::Refresh => {
                 attempts.begin_step("attach", &attachment.metadata.uid)?;
-                Box::pin(self.refresh(&attachment)).await?
+                Box::pin(self.refresh_publish_context(&attachment)).await?
             }
             AttachmentStep::Detach => {
                 attempts.begin_step("detach", &attachment.metadata.uid)?;
@@ -178,7 +178,7 @@ impl Reconciler for AttachmentReconciler {
         let (message, time) = (error.to_string(), Time(Timestamp::now()));
         let value = json!({"message": to_single_line(&message), "time": time, "errorCode": code});
         let field = if step == "detach" { "detachError" } else { "attachError" };
-        let saved = self.save(id, json!({field: value})).await;
+        let saved = self.patch_status(id, json!({field: value})).await;
         // What does not come from the driver needs an operator, and there may be no pod.
         if !matches!(saved, Err(ReconcileError::ObjectDeleted))
             && (saved.is_err() || error.grpc_code().is_none())
@@ -199,13 +199,14 @@ impl AttachmentReconciler {
     }
 
     /// Attaches a volume that is attached already. Some drivers refuse that, so the error ends either way.
-    async fn refresh(
+    async fn refresh_publish_context(
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         match self.attach(attachment).await {
             Err(ReconcileError::Driver(..)) => {
-                self.save(&ObjectId::from_object(attachment), json!({"attachError": null})).await
+                self.patch_status(&ObjectId::from_object(attachment), json!({"attachError": null}))
+                    .await
             }
             result => result,
         }
@@ -221,16 +222,16 @@ impl AttachmentReconciler {
         let (id, node) = (&ObjectId::from_object(attachment), &attachment.spec.node_name);
         driver_watch.check_ready()?;
         if !driver.has_capability(ControllerCapability::PublishUnpublishVolume) {
-            return self.save(id, json!({"attached": true, "attachError": null})).await;
+            return self.patch_status(id, json!({"attached": true, "attachError": null})).await;
         }
         // What fails before the VolumeAttachment is protected does not keep it from being deleted.
-        let volume = self.volume(attachment, true).await?;
+        let volume = self.source_pv(attachment, true).await?;
         let name = volume.name_any();
         call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
         if volume.metadata.deletion_timestamp.is_some() {
             return Err(format!("PersistentVolume {name} is being deleted").into());
         }
-        if annotations::is_replaced(attachment, &volume) {
+        if annotations::pv_has_other_disk(attachment, &volume) {
             let advice =
                 "stop the pods that use it, so that Kubernetes deletes this VolumeAttachment";
             return Err(
@@ -259,7 +260,8 @@ impl AttachmentReconciler {
             secrets,
             volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
         };
-        self.protect(attachment, &DiskReference::of(&volume)?, &request.node_id).await?;
+        self.protect_attachment(attachment, &DiskReference::from_pv(&volume)?, &request.node_id)
+            .await?;
 
         let response = driver_client
             .call(driver_client.controller().controller_publish_volume(request))
@@ -270,22 +272,22 @@ impl AttachmentReconciler {
         context.extend(response.publish_context.into_iter().map(|(key, value)| (key, Some(value))));
         let context = (!context.is_empty()).then_some(context);
         let status = json!({"attached": true, "attachmentMetadata": context, "attachError": null});
-        let saved = self.save(id, status).await?;
+        let saved = self.patch_status(id, status).await?;
         tracing::info!(volume = name, node, "volume attached");
         Ok(saved)
     }
 
     /// Adds the finalizer, and records the disk and the machine.
-    async fn protect(
+    async fn protect_attachment(
         &self,
         attachment: &VolumeAttachment,
         disk: &DiskReference,
         node_id: &str,
     ) -> Result<(), ReconcileError> {
         let mut metadata = attachment.metadata.clone();
-        let annotations = annotations::changes(attachment, disk, node_id);
+        let annotations = annotations::annotation_changes(attachment, disk, node_id);
         let lacks_finalizer =
-            change_finalizer(&mut metadata, &finalizer(&self.context.driver), true);
+            change_finalizer(&mut metadata, &attacher_finalizer(&self.context.driver), true);
         // Even a patch that changes nothing goes through admission webhooks.
         if !lacks_finalizer && annotations.is_empty() {
             return Ok(());
@@ -296,14 +298,14 @@ impl AttachmentReconciler {
             "finalizers": metadata.finalizers,
             "annotations": annotations,
         }}));
-        let saved = self.attachments().patch(&attachment.name_any(), &patch).await;
+        let saved = self.attachment_api().patch(&attachment.name_any(), &patch).await;
         saved.map(drop).map_err(ReconcileError::from_write_error)
     }
 
     /// The volume that has to be attached. Without a name if a pod describes it.
     ///
     /// `protects` gives it our finalizer, and the response to that spares a read.
-    async fn volume(
+    async fn source_pv(
         &self,
         attachment: &VolumeAttachment,
         protects: bool,
@@ -315,14 +317,14 @@ impl AttachmentReconciler {
         }
         let name = source.persistent_volume_name.as_deref().unwrap_or_default();
         let volumes = Api::<PersistentVolume>::all(self.context.client.clone());
-        let finalizer = finalizer(&self.context.driver);
+        let finalizer = attacher_finalizer(&self.context.driver);
         let is_settled = |volume: &PersistentVolume| {
             // One that is being deleted takes no new finalizer, and the caller says that better.
             volume.metadata.deletion_timestamp.is_some() || volume.finalizers().contains(&finalizer)
         };
         // Even a patch that changes nothing waits for admission webhooks.
         if protects
-            && self.disks.protected(name).is_some()
+            && self.disks.get_if_protected(name).is_some()
             && let Some(volume) = volumes.get_opt(name).await?.filter(is_settled)
         {
             return Ok(Box::new(volume));
@@ -347,17 +349,17 @@ impl AttachmentReconciler {
         }
     }
 
-    async fn save(
+    async fn patch_status(
         &self,
         id: &ObjectId,
         status: Value,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        let saved = self.attachments().patch_status(&id.key.name, &patch).await;
+        let saved = self.attachment_api().patch_status(&id.key.name, &patch).await;
         saved.map(Box::new).map_err(ReconcileError::from_write_error)
     }
 
-    fn attachments(&self) -> Api<VolumeAttachment> {
+    fn attachment_api(&self) -> Api<VolumeAttachment> {
         Api::all(self.context.client.clone())
     }
 }

@@ -47,12 +47,12 @@ impl Provisioner {
 
     /// Another replica may work on the pending PVCs from now on.
     pub(crate) fn on_handover(&self) {
-        self.unfinished.stop_watching();
+        self.unfinished.on_handover();
     }
 
     /// Whether a PVC was deleted while its CreateVolume was unfinished. No other replica knows that PVC.
     pub(crate) fn has_orphaned_volumes(&self) -> bool {
-        !self.unfinished.deleted_claims().is_empty()
+        !self.unfinished.deleted_pvc_ids().is_empty()
     }
 
     /// Creates PVs for such volumes, so that the leader deletes them. This needs no Lease.

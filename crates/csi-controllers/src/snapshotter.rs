@@ -30,7 +30,7 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::shared_watches::SharedWatches;
 
 /// How often to look whether the cluster has the CRDs, and how much longer for each node.
-const POLL_INTERVAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
+const CRD_POLL_INTERVAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
 
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let ControllerContext { driver, config, .. } = context;
@@ -41,7 +41,7 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     // One process can tell users that the driver lacks them. That is not worth a watch on each node.
     let is_central = driver.local_node().is_none();
     if has_snapshots || is_central {
-        manage(context, watches, &[SnapshotKind::Single]);
+        manage_contents(context, watches, &[SnapshotKind::Single]);
     }
     if config.node_deployment {
         tracing::info!(
@@ -51,12 +51,12 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     if !config.features.group_snapshots {
         tracing::info!("group snapshots are turned off");
     } else if driver.has_group_snapshots || is_central {
-        manage(context, watches, &group_readiness::VERSIONS);
+        manage_contents(context, watches, &group_readiness::GROUP_API_VERSIONS);
     }
 }
 
 /// Manages the contents of the first of some versions that the cluster has.
-fn manage(
+fn manage_contents(
     context: &ControllerContext,
     watches: &mut SharedWatches,
     versions: &'static [SnapshotKind],
@@ -88,7 +88,7 @@ fn manage(
         snapshots.set_kind(kind);
         let watch = |label_selector, initial_sync, listener| {
             let watch = WatchSpec {
-                objects: snapshots.contents(),
+                objects: snapshots.content_api(),
                 label_selector,
                 initial_sync,
                 is_essential,
@@ -149,7 +149,7 @@ async fn wait_for_crds(
                 tracing::warn!("{text}");
             }
         }
-        let [interval, per_node] = POLL_INTERVAL;
+        let [interval, per_node] = CRD_POLL_INTERVAL;
         // Most clusters never get groups.
         let is_blocking = vitals.failure().is_some_and(|problem| problem.is_blocking);
         let interval = if versions == [SnapshotKind::Single] { interval } else { interval * 6 };

@@ -14,13 +14,13 @@ use crate::api::error::ReconcileError;
 use crate::api::well_known_names::NODE_ID_ANNOTATION;
 use crate::volumes::csi_conversion;
 
-pub(super) const HANDLE: &str = "csi-identity/volume-handle";
+pub(super) const VOLUME_HANDLE_ANNOTATION: &str = "csi-identity/volume-handle";
 /// As `namespace/name`.
-const SECRET: &str = "csi-identity/publish-secret";
+const PUBLISH_SECRET_ANNOTATION: &str = "csi-identity/publish-secret";
 /// The VolumeAttachment for which the annotations were written. Backup tools copy annotations.
-const UID: &str = "csi-identity/attachment-uid";
+const ATTACHMENT_UID_ANNOTATION: &str = "csi-identity/attachment-uid";
 /// A JSON list of the machines that had the node's name before. Only older releases write it.
-const EARLIER_NODE_IDS: &str = "csi-identity/earlier-node-ids";
+const EARLIER_NODE_IDS_ANNOTATION: &str = "csi-identity/earlier-node-ids";
 
 /// What it takes to detach a disk.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,25 +30,26 @@ pub(super) struct DiskReference {
 }
 
 impl DiskReference {
-    pub(super) fn of(volume: &PersistentVolume) -> Result<Self, ReconcileError> {
+    pub(super) fn from_pv(volume: &PersistentVolume) -> Result<Self, ReconcileError> {
         let csi = csi_conversion::csi_source(volume)?;
         let secret = csi.controller_publish_secret_ref.clone().map(Box::new);
         Ok(Self { handle: csi.volume_handle.as_str().into(), secret })
     }
 
     /// None if external-attacher or an older release has attached it.
-    pub(super) fn recorded(attachment: &VolumeAttachment) -> Option<Self> {
+    pub(super) fn from_annotations(attachment: &VolumeAttachment) -> Option<Self> {
         let annotations = attachment.annotations();
-        let secret = annotations.get(SECRET).and_then(|text| text.split_once('/'));
+        let secret =
+            annotations.get(PUBLISH_SECRET_ANNOTATION).and_then(|text| text.split_once('/'));
         let secret = secret.map(|(namespace, name)| {
             Box::new(SecretReference { namespace: Some(namespace.into()), name: Some(name.into()) })
         });
-        Some(Self { handle: annotations.get(HANDLE)?.as_str().into(), secret })
+        Some(Self { handle: annotations.get(VOLUME_HANDLE_ANNOTATION)?.as_str().into(), secret })
     }
 }
 
 /// A merge patch for the annotations. It is empty if they record this disk and machine already.
-pub(super) fn changes(
+pub(super) fn annotation_changes(
     attachment: &VolumeAttachment,
     disk: &DiskReference,
     node_id: &str,
@@ -57,20 +58,20 @@ pub(super) fn changes(
         [&secret.namespace, &secret.name].map(|part| part.as_deref().unwrap_or_default()).join("/")
     });
     let mut wanted = BTreeMap::from([
-        (UID, attachment.uid()),
-        (HANDLE, Some(disk.handle.to_string())),
-        (SECRET, secret),
+        (ATTACHMENT_UID_ANNOTATION, attachment.uid()),
+        (VOLUME_HANDLE_ANNOTATION, Some(disk.handle.to_string())),
+        (PUBLISH_SECRET_ANNOTATION, secret),
         (NODE_ID_ANNOTATION, Some(node_id.to_owned())),
-        (EARLIER_NODE_IDS, None),
+        (EARLIER_NODE_IDS_ANNOTATION, None),
     ]);
     wanted.retain(|key, value| attachment.annotations().get(*key) != value.as_ref());
     wanted
 }
 
 /// Says why the annotations may have been written for another object, such as one in another cluster.
-pub(super) fn why_it_may_be_copy(attachment: &VolumeAttachment) -> Option<&'static str> {
+pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Option<&'static str> {
     let annotations = attachment.annotations();
-    if let Some(uid) = annotations.get(UID) {
+    if let Some(uid) = annotations.get(ATTACHMENT_UID_ANNOTATION) {
         let is_copy = Some(uid) != attachment.metadata.uid.as_ref();
         return is_copy.then_some("this VolumeAttachment may be a copy from another cluster");
     }
@@ -84,25 +85,26 @@ pub(super) fn why_it_may_be_copy(attachment: &VolumeAttachment) -> Option<&'stat
 }
 
 /// All machines that the annotations name.
-pub(super) fn node_ids(attachment: &VolumeAttachment) -> Vec<String> {
+pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     let annotations = attachment.annotations();
-    let earlier =
-        annotations.get(EARLIER_NODE_IDS).and_then(|json| serde_json::from_str(json).ok());
+    let earlier = annotations
+        .get(EARLIER_NODE_IDS_ANNOTATION)
+        .and_then(|json| serde_json::from_str(json).ok());
     let mut ids: Vec<String> = earlier.unwrap_or_default();
     ids.extend(annotations.get(NODE_ID_ANNOTATION).cloned());
     ids
 }
 
 /// Whether the PV surely has another disk than the VolumeAttachment was created for.
-pub(super) fn is_replaced(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
-    let recorded = attachment.annotations().get(HANDLE);
+pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
+    let recorded = attachment.annotations().get(VOLUME_HANDLE_ANNOTATION);
     let Ok(csi) = csi_conversion::csi_source(volume) else { return recorded.is_some() };
     match recorded {
         _ if csi.driver != attachment.spec.attacher => true,
         Some(handle) => *handle != csi.volume_handle,
         // A tool may name its attachments in another way, but then the PV is the older object.
         None => {
-            !fits_name(attachment, &csi.volume_handle)
+            !name_matches_handle(attachment, &csi.volume_handle)
                 && volume.metadata.name.is_some()
                 && volume.creation_timestamp() >= attachment.creation_timestamp()
         }
@@ -110,7 +112,7 @@ pub(super) fn is_replaced(attachment: &VolumeAttachment, volume: &PersistentVolu
 }
 
 /// Kubernetes names a VolumeAttachment by a hash of handle, driver and node. Other names fit all disks.
-pub(super) fn fits_name(attachment: &VolumeAttachment, handle: &str) -> bool {
+pub(super) fn name_matches_handle(attachment: &VolumeAttachment, handle: &str) -> bool {
     let name = attachment.name_any();
     let Some(hash) = name.strip_prefix("csi-").filter(|hash| hash.len() == 64) else { return true };
     let spec = &attachment.spec;

@@ -10,7 +10,7 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 
 use super::annotations::{self, DiskReference};
-use super::{AttachmentReconciler, finalizer, is_attached};
+use super::{AttachmentReconciler, attacher_finalizer, is_attached};
 use crate::api::error::ReconcileError;
 use crate::api::metadata::{change_finalizer, merge_finalizer};
 use crate::api::object_id::ObjectId;
@@ -27,7 +27,7 @@ impl AttachmentReconciler {
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         let ControllerContext { client, driver, driver_client, .. } = &self.context;
         if driver.has_capability(PublishUnpublishVolume)
-            && let Some((disk, node_id)) = self.target(&attachment).await?
+            && let Some((disk, node_id)) = self.detach_target(&attachment).await?
         {
             let request = ControllerUnpublishVolumeRequest {
                 volume_id: disk.handle.to_string(),
@@ -41,7 +41,7 @@ impl AttachmentReconciler {
                 .call(driver_client.controller().controller_unpublish_volume(request))
                 .await
             {
-                Box::pin(self.find_namespace(&attachment)).await;
+                Box::pin(self.record_pvc_namespace(&attachment)).await;
                 return Err(error);
             }
             let spec = &attachment.spec;
@@ -50,19 +50,19 @@ impl AttachmentReconciler {
         }
         self.cache.lock().mark_finalized(&attachment);
         // If the status changed first, the next attempt would detach the volume a second time.
-        merge_finalizer(client, &*attachment, &finalizer(driver), false).await?;
-        change_finalizer(&mut attachment.metadata, &finalizer(driver), false);
+        merge_finalizer(client, &*attachment, &attacher_finalizer(driver), false).await?;
+        change_finalizer(&mut attachment.metadata, &attacher_finalizer(driver), false);
         if attachment.finalizers().is_empty() {
             return Ok(attachment);
         }
         let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
-        self.save(&ObjectId::from_object(&*attachment), status).await
+        self.patch_status(&ObjectId::from_object(&*attachment), status).await
     }
 
     /// Records whose volume has failed to detach. A detach that works does not read its PV.
-    async fn find_namespace(&self, attachment: &VolumeAttachment) {
+    async fn record_pvc_namespace(&self, attachment: &VolumeAttachment) {
         if !call_tracking::has_call_namespace()
-            && let Ok(volume) = self.volume(attachment, false).await
+            && let Ok(volume) = self.source_pv(attachment, false).await
         {
             call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
         }
@@ -75,13 +75,13 @@ impl AttachmentReconciler {
         // Another finalizer has kept the object after an earlier attacher detached the volume.
         let was_detached = !is_attached(attachment)
             && !finalizers.is_empty()
-            && !finalizers.contains(&finalizer(driver));
+            && !finalizers.contains(&attacher_finalizer(driver));
         if driver.owns_attachment(attachment)
             && !was_detached
             && !self.cache.lock().is_finalized(attachment)
         {
             let reason = "its VolumeAttachment was removed before the volume was detached";
-            self.report_leak(attachment, None, &annotations::node_ids(attachment), reason);
+            self.report_leak(attachment, None, &annotations::recorded_node_ids(attachment), reason);
         }
     }
 
@@ -91,10 +91,10 @@ impl AttachmentReconciler {
         disk: &DiskReference,
         current: &str,
     ) {
-        let mut earlier = annotations::node_ids(attachment);
+        let mut earlier = annotations::recorded_node_ids(attachment);
         earlier.retain(|node_id| node_id != current);
-        let reason =
-            annotations::why_it_may_be_copy(attachment).unwrap_or("the node has another ID now");
+        let reason = annotations::why_attachment_may_be_copy(attachment)
+            .unwrap_or("the node has another ID now");
         self.report_leak(attachment, Some(disk), &earlier, reason);
     }
 
@@ -109,7 +109,7 @@ impl AttachmentReconciler {
             return;
         }
         let name = attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default();
-        let volume = match disk.cloned().or_else(|| DiskReference::recorded(attachment)) {
+        let volume = match disk.cloned().or_else(|| DiskReference::from_annotations(attachment)) {
             Some(disk) => format!("volume {}", disk.handle),
             None => format!("the original volume of PV {name}"),
         };
@@ -122,53 +122,54 @@ impl AttachmentReconciler {
     }
 
     /// The disk and the node ID for the call. Returns None after a warning if the call is not safe.
-    async fn target(
+    async fn detach_target(
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Option<(DiskReference, String)>, ReconcileError> {
         let node = &attachment.spec.node_name;
-        let disk = self.disk_of_pv(attachment).await?;
+        let disk = self.attached_disk_of_pv(attachment).await?;
         let registered = self.node_ids.get(&self.context, node).await?;
         let recorded = attachment.annotations().get(NODE_ID_ANNOTATION);
-        let doubt = annotations::why_it_may_be_copy(attachment);
-        let (disk, reason) = match (disk, registered, doubt, DiskReference::recorded(attachment)) {
-            (Some(disk), Some(node_id), ..) => return Ok(Some((disk, node_id))),
-            (disk, _, Some(doubt), _) => (disk, doubt),
-            (Some(disk), None, None, _) => {
-                let unknown = || format!("node {node} was deleted, and its node ID is unknown");
-                return Ok(Some((disk, recorded.ok_or_else(unknown)?.clone())));
-            }
-            // The machine is still this cluster's node, so the deletion speaks for that machine.
-            (None, Some(node_id), None, Some(disk)) if recorded == Some(&node_id) => {
-                return Ok(Some((disk, node_id)));
-            }
-            (None, ..) => (None, "the PV was deleted or replaced"),
-        };
-        let mut machines = annotations::node_ids(attachment);
+        let doubt = annotations::why_attachment_may_be_copy(attachment);
+        let (disk, reason) =
+            match (disk, registered, doubt, DiskReference::from_annotations(attachment)) {
+                (Some(disk), Some(node_id), ..) => return Ok(Some((disk, node_id))),
+                (disk, _, Some(doubt), _) => (disk, doubt),
+                (Some(disk), None, None, _) => {
+                    let unknown = || format!("node {node} was deleted, and its node ID is unknown");
+                    return Ok(Some((disk, recorded.ok_or_else(unknown)?.clone())));
+                }
+                // The machine is still this cluster's node, so the deletion speaks for that machine.
+                (None, Some(node_id), None, Some(disk)) if recorded == Some(&node_id) => {
+                    return Ok(Some((disk, node_id)));
+                }
+                (None, ..) => (None, "the PV was deleted or replaced"),
+            };
+        let mut machines = annotations::recorded_node_ids(attachment);
         machines.extend(machines.is_empty().then(|| format!("node {node}")));
         self.report_leak(attachment, disk.as_ref(), &machines, reason);
         Ok(None)
     }
 
     /// None if the PV no longer has the disk that was attached.
-    async fn disk_of_pv(
+    async fn attached_disk_of_pv(
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Option<DiskReference>, ReconcileError> {
-        let recorded = DiskReference::recorded(attachment);
+        let recorded = DiskReference::from_annotations(attachment);
         let name = attachment.spec.source.persistent_volume_name.as_deref();
         let fits = |disk: &DiskReference| match &recorded {
             Some(recorded) => recorded.handle == disk.handle,
-            None => annotations::fits_name(attachment, &disk.handle),
+            None => annotations::name_matches_handle(attachment, &disk.handle),
         };
-        if let Some(disk) = name.and_then(|name| self.disks.protected(name)).filter(fits) {
+        if let Some(disk) = name.and_then(|name| self.disks.get_if_protected(name)).filter(fits) {
             return Ok(Some(disk));
         }
-        match self.volume(attachment, false).await {
+        match self.source_pv(attachment, false).await {
             Err(ReconcileError::Blocked(..)) if recorded.is_some() => Ok(None),
             Err(error) => Err(error),
-            Ok(volume) if annotations::is_replaced(attachment, &volume) => Ok(None),
-            Ok(volume) => DiskReference::of(&volume).map(Some),
+            Ok(volume) if annotations::pv_has_other_disk(attachment, &volume) => Ok(None),
+            Ok(volume) => DiskReference::from_pv(&volume).map(Some),
         }
     }
 }

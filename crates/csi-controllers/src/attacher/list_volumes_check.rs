@@ -14,7 +14,7 @@ use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use kube::ResourceExt;
 use tokio::time::{Instant, sleep};
 
-use super::annotations::HANDLE;
+use super::annotations::VOLUME_HANDLE_ANNOTATION;
 use super::pv_disks::PvDiskIndex;
 use super::{AttachmentReconciler, has_error, is_attached};
 use crate::Controller;
@@ -72,7 +72,7 @@ enum VolumeReference {
 }
 
 /// Whether the driver knows where its volumes are.
-pub(super) fn is_possible(driver: &DriverInfo) -> bool {
+pub(super) fn is_supported_by(driver: &DriverInfo) -> bool {
     [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
         .into_iter()
         .all(|it| driver.has_capability(it))
@@ -84,7 +84,7 @@ pub(super) fn start(
     attachments: Arc<AttachmentReconciler>,
     queue: WorkQueue,
 ) {
-    if !is_possible(&attachments.context.driver) {
+    if !is_supported_by(&attachments.context.driver) {
         return;
     }
     let known = ComparisonInputs::watch(&attachments.context, watches, attachments.disks.clone());
@@ -95,15 +95,15 @@ pub(super) fn start(
             if context.driver_watch.check_ready().is_err() {
                 continue;
             }
-            match known.compare(context).await {
-                Ok(findings) => act_on(findings, &attachments, &queue),
+            match known.find_mismatches(context).await {
+                Ok(findings) => queue_mismatches(findings, &attachments, &queue),
                 Err(error) => tracing::warn!("cannot compare the attached volumes: {error}"),
             }
         }
     });
 }
 
-fn act_on(
+fn queue_mismatches(
     findings: HashMap<ObjectId, AttachmentMismatch>,
     attachments: &AttachmentReconciler,
     queue: &WorkQueue,
@@ -128,7 +128,7 @@ impl ComparisonInputs {
         let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
         watches.attachment_listeners.push(Box::new(move |event| {
             index.update(event, |attachment| {
-                ExpectedAttachment::of(attachment, &driver).map(Arc::new)
+                ExpectedAttachment::from_attachment(attachment, &driver).map(Arc::new)
             });
         }));
         let (index, driver) = (node_ids.clone(), Arc::clone(&context.driver));
@@ -149,13 +149,13 @@ impl ComparisonInputs {
         Self { attachments, disks, node_ids }
     }
 
-    async fn compare(
+    async fn find_mismatches(
         &self,
         context: &ControllerContext,
     ) -> Result<HashMap<ObjectId, AttachmentMismatch>, ReconcileError> {
         // In the other order, volumes that are attached meanwhile would seem to be lost.
         let before = self.attachments.values();
-        let published = list_volumes(context).await?;
+        let published = list_published_node_ids(context).await?;
         let before: HashSet<_> =
             before.iter().map(|expected| (&expected.uid, expected.state)).collect();
         let mut findings = HashMap::new();
@@ -195,7 +195,7 @@ impl ComparisonInputs {
         let node_id = if trusts_record { node_id.or(expected.node_id.clone()) } else { node_id }?;
         let handle = String::from(match &expected.volume {
             VolumeReference::Handle(handle) => handle.clone(),
-            VolumeReference::Pv(name) => self.handle_of(name)?,
+            VolumeReference::Pv(name) => self.handle_of_pv(name)?,
         });
         // The ID of an in-tree volume may lack what only the ID of its node says.
         let kind = driver.in_tree_plugin().filter(|_| !published.contains_key(&handle));
@@ -204,7 +204,7 @@ impl ComparisonInputs {
         Some(published.get(&handle).is_some_and(|nodes| nodes.iter().any(|it| **it == *node_id)))
     }
 
-    fn handle_of(&self, pv: &str) -> Option<Box<str>> {
+    fn handle_of_pv(&self, pv: &str) -> Option<Box<str>> {
         let disk = self.disks.get(pv);
         if disk.is_none() && self.disks.is_complete() {
             tracing::warn!(pv, "cannot compare an attachment: its PV is missing or unusable");
@@ -214,7 +214,7 @@ impl ComparisonInputs {
 }
 
 impl ExpectedAttachment {
-    fn of(attachment: &VolumeAttachment, driver: &DriverInfo) -> Option<Self> {
+    fn from_attachment(attachment: &VolumeAttachment, driver: &DriverInfo) -> Option<Self> {
         if !driver.owns_attachment(attachment) {
             return None;
         }
@@ -228,8 +228,9 @@ impl ExpectedAttachment {
             (false, false, true) if was_called => AttachmentState::AttachFailed,
             _ => return None,
         };
-        let [handle, node_id]: [Option<Box<str>>; 2] = [HANDLE, NODE_ID_ANNOTATION]
-            .map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
+        let [handle, node_id]: [Option<Box<str>>; 2] =
+            [VOLUME_HANDLE_ANNOTATION, NODE_ID_ANNOTATION]
+                .map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
         let source = &attachment.spec.source;
         let inline = source.inline_volume_spec.as_ref().and_then(|spec| spec.csi.as_ref());
         let handle = handle.or_else(|| Some(inline?.volume_handle.as_str().into()));
@@ -244,7 +245,9 @@ impl ExpectedAttachment {
 type PublishedNodeIds = HashMap<String, Vec<String>>;
 
 /// The nodes on which the driver has each volume.
-async fn list_volumes(context: &ControllerContext) -> Result<PublishedNodeIds, ReconcileError> {
+async fn list_published_node_ids(
+    context: &ControllerContext,
+) -> Result<PublishedNodeIds, ReconcileError> {
     let plugin = &context.driver_client;
     let max_entries = context.config.max_entries;
     let mut request = ListVolumesRequest { max_entries, ..Default::default() };

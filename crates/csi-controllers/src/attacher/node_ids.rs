@@ -14,7 +14,7 @@ use crate::api::objects::Api;
 use crate::runtime::context::ControllerContext;
 
 /// Long enough for the volumes of a drained node, and about as late as a watch can be.
-const MAX_AGE: Duration = Duration::from_millis(500);
+const NODE_ID_MAX_AGE: Duration = Duration::from_millis(500);
 
 /// The responses of the last moment. A watch would keep all nodes of the cluster.
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl NodeIdCache {
     ) -> Result<Option<String>, ReconcileError> {
         let response = {
             let mut all = self.0.lock();
-            all.retain(|_, (time, _)| time.elapsed() < MAX_AGE);
+            all.retain(|_, (time, _)| time.elapsed() < NODE_ID_MAX_AGE);
             let new = || (Instant::now(), NodeIdLookup::default());
             Arc::clone(&all.entry(node.to_owned()).or_insert_with(new).1)
         };

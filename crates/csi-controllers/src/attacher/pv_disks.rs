@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kube::ResourceExt;
 
 use super::annotations::DiskReference;
-use super::finalizer;
+use super::attacher_finalizer;
 use crate::api::watch_index::WatchIndex;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
@@ -23,13 +23,13 @@ impl PvDiskIndex {
         watches: &mut SharedWatches,
     ) -> Self {
         let disks = WatchIndex::default();
-        let (known, ours, driver) = (disks.clone(), finalizer(driver), Arc::clone(driver));
+        let (known, ours, driver) = (disks.clone(), attacher_finalizer(driver), Arc::clone(driver));
         watches.pv_listeners.push(Box::new(move |event| {
             known.update(event, |volume| {
                 let is_protected = volume.finalizers().contains(&ours);
                 let is_kept = (is_protected || compares)
                     && driver.owner_of_pv(volume) != ObjectOwner::OtherDriver;
-                let disk = is_kept.then(|| DiskReference::of(volume).ok())??;
+                let disk = is_kept.then(|| DiskReference::from_pv(volume).ok())??;
                 Some((disk, is_protected))
             });
         }));
@@ -45,7 +45,7 @@ impl PvDiskIndex {
     }
 
     /// None unless the PV has our finalizer.
-    pub(super) fn protected(&self, pv: &str) -> Option<DiskReference> {
+    pub(super) fn get_if_protected(&self, pv: &str) -> Option<DiskReference> {
         self.0.get(pv).and_then(|(disk, is_protected)| is_protected.then_some(disk))
     }
 }

@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use kube::api::ObjectMeta;
 use kube::runtime::watcher::Event;
 
-use super::finalizer;
+use super::attacher_finalizer;
 use crate::api::error::ReconcileError;
 use crate::api::metadata::merge_finalizer;
 use crate::api::object_id::ObjectId;
@@ -20,7 +20,7 @@ use crate::volumes::attached_pvs::AttachedPvs;
 use crate::volumes::driver_info::DriverInfo;
 
 /// Usually a change comes first.
-const POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let worker =
@@ -30,7 +30,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let driver = Arc::clone(&context.driver);
     watches.pv_listeners.push(Box::new(move |event| match event {
         Event::Apply(volume) | Event::InitApply(volume) => {
-            queue.on_watch_event(volume, is_held(volume, &driver));
+            queue.on_watch_event(volume, is_blocked_by_attacher_finalizer(volume, &driver));
         }
         Event::Delete(volume) => queue.add_or_cancel(ObjectId::from_object(volume), false),
         Event::Init | Event::InitDone => {}
@@ -42,8 +42,9 @@ struct PvFinalizerReconciler {
     attached: AttachedPvs,
 }
 
-fn is_held(volume: &PersistentVolume, driver: &DriverInfo) -> bool {
-    volume.metadata.deletion_timestamp.is_some() && volume.finalizers().contains(&finalizer(driver))
+fn is_blocked_by_attacher_finalizer(volume: &PersistentVolume, driver: &DriverInfo) -> bool {
+    volume.metadata.deletion_timestamp.is_some()
+        && volume.finalizers().contains(&attacher_finalizer(driver))
 }
 
 impl Reconciler for PvFinalizerReconciler {
@@ -61,17 +62,18 @@ impl Reconciler for PvFinalizerReconciler {
                 "VolumeDelete",
                 "Waiting until the volume is detached",
             );
-            return Err(attempts.requeue_after(POLL_INTERVAL));
+            return Err(attempts.requeue_after(DETACH_POLL_INTERVAL));
         }
         // A deletion cannot be taken back, so the PV need not be read. The UID protects a new PV.
         let metadata = ObjectMeta {
             name: Some(id.key.name.clone()),
             uid: id.uid.clone(),
-            finalizers: Some(vec![finalizer(driver)]),
+            finalizers: Some(vec![attacher_finalizer(driver)]),
             ..ObjectMeta::default()
         };
         let volume = PersistentVolume { metadata, ..PersistentVolume::default() };
-        let Err(error) = merge_finalizer(client, &volume, &finalizer(driver), false).await else {
+        let Err(error) = merge_finalizer(client, &volume, &attacher_finalizer(driver), false).await
+        else {
             return Ok(());
         };
         let current = Api::<PersistentVolume>::all(client.clone()).get(&id.key.name).await?;

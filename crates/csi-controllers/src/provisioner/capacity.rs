@@ -19,7 +19,7 @@ use kube::{Client, Resource, ResourceExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::published_objects::{CapacityKey, PublishedCapacities};
-use super::storage_classes::{StorageClassCache, is_immediate};
+use super::storage_classes::{StorageClassCache, has_immediate_binding};
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::watch::{InitialSync, WatchSpec};
@@ -31,7 +31,7 @@ use crate::volumes::ownership::affinity_matches;
 use crate::volumes::topology::NodeLocationCache;
 
 /// Many volumes at once need no more than some updates a second.
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(200);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Keeps the objects right: those that a change concerns at once, and all at an interval.
 ///
@@ -104,7 +104,7 @@ pub(super) fn start(
     }
     let context = context.clone();
     watches.spawn(async move {
-        let owner = owner::find(&context.client, &namespace, &context.config).await;
+        let owner = owner::find_owner(&context.client, &namespace, &context.config).await;
         let api = Api::namespaced(client, &namespace);
         CapacityPublisher { context, api, classes, locations, owner, versions }.run().await
     });
@@ -140,7 +140,7 @@ impl CapacityPublisher {
             let is_poll = changes.contains(&CapacityChange::Everything);
             // An idle node sends no request. In the whole cluster, labels of nodes may have changed.
             let is_current = |(objects, _): &CapacityState<'_>| {
-                self.context.driver.local_node().is_some() && objects.have(&self.versions)
+                self.context.driver.local_node().is_some() && objects.matches_watch(&self.versions)
             };
             state.take_if(|it| {
                 (is_poll && !is_current(it)) || changes.contains(&CapacityChange::CapacityObjects)
@@ -171,7 +171,7 @@ impl CapacityPublisher {
                     }
                 }
             }
-            sleep(SHORTEST_INTERVAL).await;
+            sleep(MIN_REFRESH_INTERVAL).await;
         }
     }
 
@@ -184,14 +184,14 @@ impl CapacityPublisher {
         let (mut objects, segments) = match state {
             Some(state) => state,
             None => (
-                PublishedCapacities::read(&self.api, driver, self.owner.as_ref()).await?,
-                self.segments().await?,
+                PublishedCapacities::read_from_api(&self.api, driver, self.owner.as_ref()).await?,
+                self.topology_segments().await?,
             ),
         };
-        let mut classes = self.classes.all().await?;
+        let mut classes = self.classes.list().await?;
         classes.retain(|it| driver.in_tree_plugin_named(&it.provisioner).is_none());
         // The scheduler does not look if volumes are created at once.
-        classes.retain(|it| !is_immediate(it) || config.capacity_for_immediate_binding);
+        classes.retain(|it| !has_immediate_binding(it) || config.capacity_for_immediate_binding);
         let mut wanted = BTreeMap::<CapacityKey, _>::new();
         for class in &classes {
             for segment in &segments {
@@ -200,27 +200,30 @@ impl CapacityPublisher {
             }
         }
         metrics.desired_capacity_objects.set(i64::try_from(wanted.len()).unwrap_or_default());
-        let mut result = objects.retain(|subject| wanted.contains_key(subject)).await;
+        let mut result = objects.delete_unwanted(|subject| wanted.contains_key(subject)).await;
 
         wanted.retain(|subject, (class, segment)| {
-            !objects.has(subject) || changes.iter().any(|change| concerns(change, class, segment))
+            !objects.contains(subject)
+                || changes.iter().any(|change| change_affects(change, class, segment))
         });
         let (subjects, questions): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
         let threads = config.capacity_threads.get();
         for (subjects, questions) in subjects.chunks(threads).zip(questions.chunks(threads)) {
-            let answers =
-                join_all(questions.iter().map(|(class, segment)| self.ask(class, segment))).await;
+            let answers = join_all(
+                questions.iter().map(|(class, segment)| self.query_capacity(class, segment)),
+            )
+            .await;
             for (subject, free) in subjects.iter().zip(answers) {
                 // One object that cannot be written must not hide the others.
                 if let Some(free) = free {
-                    result = result.and(objects.set(subject, free).await);
+                    result = result.and(objects.publish(subject, free).await);
                 }
             }
         }
         result.map(|()| (objects, segments))
     }
 
-    async fn segments(&self) -> Result<Vec<Topology>, ReconcileError> {
+    async fn topology_segments(&self) -> Result<Vec<Topology>, ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
         match driver.local_topology() {
             None if driver.has_topology() => self.locations.all_topologies(client, driver).await,
@@ -229,7 +232,11 @@ impl CapacityPublisher {
     }
 
     /// None if the capacity is unknown. Then its object stays as it is.
-    async fn ask(&self, class: &StorageClass, segment: &Topology) -> Option<GetCapacityResponse> {
+    async fn query_capacity(
+        &self,
+        class: &StorageClass,
+        segment: &Topology,
+    ) -> Option<GetCapacityResponse> {
         let ControllerContext { driver_client, driver, driver_watch, events, .. } = &self.context;
         if driver_watch.check_ready().is_err() {
             // So the scheduler avoids this node.
@@ -250,7 +257,7 @@ impl CapacityPublisher {
     }
 }
 
-fn concerns(change: &CapacityChange, class: &StorageClass, segment: &Topology) -> bool {
+fn change_affects(change: &CapacityChange, class: &StorageClass, segment: &Topology) -> bool {
     match change {
         CapacityChange::Everything => true,
         CapacityChange::CapacityObjects => false,

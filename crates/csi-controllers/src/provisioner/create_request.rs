@@ -32,7 +32,7 @@ use crate::volumes::parameters::{extra_metadata_parameters, parameters_for_drive
 use crate::volumes::secrets::{PlaceholderValues, VolumeSecretRefs};
 use crate::volumes::topology::{AccessibilityRequirements, check_allowed_topologies};
 
-const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+const FS_TYPE_PARAMETER: &str = "csi.storage.k8s.io/fstype";
 
 /// All that a volume is made from.
 ///
@@ -81,12 +81,12 @@ pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
         || volume.is_some_and(|name| !name.is_empty())
 }
 
-pub(super) fn class_name(claim: &PersistentVolumeClaim) -> String {
+pub(super) fn storage_class_name(claim: &PersistentVolumeClaim) -> String {
     let field = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
     claim.annotations().get(STORAGE_CLASS_ANNOTATION).or(field).cloned().unwrap_or_default()
 }
 
-pub(super) fn volume_name(claim: &PersistentVolumeClaim, config: &ResolvedConfig) -> String {
+pub(super) fn generated_pv_name(claim: &PersistentVolumeClaim, config: &ResolvedConfig) -> String {
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
     name_from_uid(&config.volume_name_format.prefix, uid, config.volume_name_format.uid_digits)
 }
@@ -104,7 +104,7 @@ impl ProvisioningRequest {
         class: Arc<StorageClass>,
         config: &ResolvedConfig,
     ) -> Result<Self, String> {
-        let (key, name) = (ObjectKey::from_object(&claim), volume_name(&claim, config));
+        let (key, name) = (ObjectKey::from_object(&claim), generated_pv_name(&claim, config));
         let reference =
             ObjectReference { resource_version: claim.resource_version(), ..claim.object_ref(&()) };
         let annotations = claim.metadata.annotations.unwrap_or_default();
@@ -140,12 +140,12 @@ impl ProvisioningRequest {
     }
 
     /// The PVC, which may be gone.
-    pub(super) fn id(&self) -> ObjectId {
+    pub(super) fn pvc_id(&self) -> ObjectId {
         ObjectId::from(&self.claim)
     }
 
     /// The call for the driver. Fails if no volume can be what the PVC and its class ask for.
-    pub(super) fn to_csi(
+    pub(super) fn to_create_volume_request(
         &self,
         driver: &DriverInfo,
         config: &ResolvedConfig,
@@ -157,10 +157,10 @@ impl ProvisioningRequest {
         let fs_type = self.fs_type(config)?;
         let mut parameters = parameters_for_driver(self.class.parameters.iter().flatten());
         if config.extra_create_metadata {
-            parameters.extend(extra_metadata_parameters(&self.id().key, &self.name));
+            parameters.extend(extra_metadata_parameters(&self.pvc_id().key, &self.name));
         }
         let access =
-            access_type(Some(self.mode()), Some(fs_type), self.class.mount_options.clone());
+            access_type(Some(self.volume_mode()), Some(fs_type), self.class.mount_options.clone());
         let modes = spec.access_modes.iter().flatten().map(|mode| access_mode(mode, driver));
         let capabilities = modes.map(|mode| {
             let access_mode = Some(AccessMode { mode: mode?.into() });
@@ -174,22 +174,22 @@ impl ProvisioningRequest {
             }),
             volume_capabilities: capabilities.collect::<Result<_, String>>()?,
             parameters,
-            accessibility_requirements: self.place(driver)?,
-            volume_content_source: self.source.as_ref().map(ResolvedSource::content),
+            accessibility_requirements: self.topology_requirement(driver)?,
+            volume_content_source: self.source.as_ref().map(ResolvedSource::to_content_source),
             mutable_parameters: self.attributes.clone().into_iter().collect(),
             ..CreateVolumeRequest::default()
         })
     }
 
     /// The PersistentVolume for a volume that the driver has created.
-    pub(super) fn volume(
+    pub(super) fn to_pv(
         &self,
         driver: &DriverInfo,
         config: &ResolvedConfig,
         created: Volume,
     ) -> PersistentVolume {
         let spec = &self.spec;
-        let is_block = self.mode() == "Block";
+        let is_block = self.volume_mode() == "Block";
         let modes = spec.access_modes.as_deref().unwrap_or_default();
         let is_read_only = config.controller_publish_readonly && modes == ["ReadOnlyMany"];
         let mut attributes = BTreeMap::from([(
@@ -238,11 +238,11 @@ impl ProvisioningRequest {
                     read_only: is_read_only.then_some(true),
                 }),
                 mount_options: self.class.mount_options.clone(),
-                node_affinity: affinity(created.accessible_topology)
+                node_affinity: node_affinity(created.accessible_topology)
                     .filter(|_| driver.has_topology()),
                 persistent_volume_reclaim_policy: self.class.reclaim_policy.clone(),
                 storage_class_name: Some(self.class.name_any()),
-                volume_attributes_class_name: self.attributes_class().map(str::to_owned),
+                volume_attributes_class_name: self.attributes_class_name().map(str::to_owned),
                 volume_mode: spec.volume_mode.clone(),
                 ..PersistentVolumeSpec::default()
             }),
@@ -251,12 +251,12 @@ impl ProvisioningRequest {
     }
 
     /// `Filesystem` or `Block`.
-    pub(super) fn mode(&self) -> &str {
+    pub(super) fn volume_mode(&self) -> &str {
         self.spec.volume_mode.as_deref().unwrap_or("Filesystem")
     }
 
     /// The VolumeAttributesClass that the PVC names.
-    pub(super) fn attributes_class(&self) -> Option<&str> {
+    pub(super) fn attributes_class_name(&self) -> Option<&str> {
         self.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
     }
 
@@ -264,20 +264,23 @@ impl ProvisioningRequest {
     fn fs_type(&self, config: &ResolvedConfig) -> Result<String, String> {
         let parameters = self.class.parameters.iter().flatten();
         let mut found = parameters
-            .filter(|(key, _)| *key == FS_TYPE || key.eq_ignore_ascii_case("fstype"))
+            .filter(|(key, _)| *key == FS_TYPE_PARAMETER || key.eq_ignore_ascii_case("fstype"))
             .map(|(_, value)| value.clone())
             .filter(|value| !value.is_empty());
         let fs_type = found.next().unwrap_or_else(|| config.default_fstype.clone());
         match found.next() {
             None => Ok(fs_type),
-            Some(_) => {
-                Err(format!("the StorageClass sets the filesystem twice, in fstype and {FS_TYPE}"))
-            }
+            Some(_) => Err(format!(
+                "the StorageClass sets the filesystem twice, in fstype and {FS_TYPE_PARAMETER}"
+            )),
         }
     }
 
     /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
-    fn place(&self, driver: &DriverInfo) -> Result<Option<TopologyRequirement>, String> {
+    fn topology_requirement(
+        &self,
+        driver: &DriverInfo,
+    ) -> Result<Option<TopologyRequirement>, String> {
         let Some(here) = driver.local_topology() else {
             return Ok(self.places.as_deref().map(TopologyRequirement::from));
         };
@@ -287,7 +290,7 @@ impl ProvisioningRequest {
     }
 }
 
-fn affinity(topology: Vec<Topology>) -> Option<VolumeNodeAffinity> {
+fn node_affinity(topology: Vec<Topology>) -> Option<VolumeNodeAffinity> {
     let terms = topology.into_iter().filter(|place| !place.segments.is_empty()).map(|place| {
         let expressions = place.segments.into_iter().map(|(key, value)| NodeSelectorRequirement {
             key,
@@ -315,10 +318,10 @@ mod tests {
     use super::*;
     use crate::volumes::driver_info::{LocalNode, ManagedScope};
 
-    const NODE: &str = "topology.loop.csi.internal/node";
+    const NODE_TOPOLOGY_KEY: &str = "topology.loop.csi.internal/node";
 
-    fn driver() -> DriverInfo {
-        let topology = Topology { segments: [(NODE.into(), "node-1".into())].into() };
+    fn local_driver() -> DriverInfo {
+        let topology = Topology { segments: [(NODE_TOPOLOGY_KEY.into(), "node-1".into())].into() };
         DriverInfo {
             scope: ManagedScope::Node(LocalNode { name: "node-1".into(), topology }),
             capabilities: vec![ControllerCapability::SingleNodeMultiWriter],
@@ -328,7 +331,7 @@ mod tests {
     }
 
     /// A PVC as the API server has it, with changes to its `spec` and its class.
-    fn example(spec: Value, class: Value) -> ProvisioningRequest {
+    fn example_request(spec: Value, class: Value) -> ProvisioningRequest {
         let mut claim = json!({
             "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
             "spec": {
@@ -358,14 +361,15 @@ mod tests {
         .unwrap()
     }
 
-    fn request(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
-        example(spec, class).to_csi(&driver(), &ResolvedConfig::default())
+    fn csi_request_for(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
+        example_request(spec, class)
+            .to_create_volume_request(&local_driver(), &ResolvedConfig::default())
     }
 
     #[test]
-    fn plain_claim() {
-        let pending = example(json!({}), json!({"mountOptions": ["noatime"]}));
-        let here = vec![driver().local_topology().unwrap().clone()];
+    fn an_ordinary_pvc_gives_the_expected_create_volume_request_and_pv() {
+        let pending = example_request(json!({}), json!({"mountOptions": ["noatime"]}));
+        let here = vec![local_driver().local_topology().unwrap().clone()];
         let expected = CreateVolumeRequest {
             name: "pvc-f0e1".into(),
             capacity_range: Some(CapacityRange { required_bytes: 50 << 20, limit_bytes: 0 }),
@@ -384,7 +388,10 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(pending.to_csi(&driver(), &ResolvedConfig::default()), Ok(expected));
+        assert_eq!(
+            pending.to_create_volume_request(&local_driver(), &ResolvedConfig::default()),
+            Ok(expected)
+        );
 
         let created = Volume {
             volume_id: "pvc-f0e1.node-1".into(),
@@ -431,7 +438,7 @@ mod tests {
                 },
                 "mountOptions": ["noatime"],
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [
-                    {"matchExpressions": [{"key": NODE, "operator": "In", "values": ["node-1"]}]}
+                    {"matchExpressions": [{"key": NODE_TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]}]}
                 ]}},
                 "persistentVolumeReclaimPolicy": "Delete",
                 "storageClassName": "loop",
@@ -439,31 +446,32 @@ mod tests {
             },
         });
         assert_eq!(
-            to_value(pending.volume(&driver(), &ResolvedConfig::default(), created)).unwrap(),
+            to_value(pending.to_pv(&local_driver(), &ResolvedConfig::default(), created)).unwrap(),
             expected
         );
     }
 
     #[test]
-    fn raw_block_volumes_have_no_file_system() {
-        let pending = example(json!({"volumeMode": "Block"}), json!({}));
-        let request = pending.to_csi(&driver(), &ResolvedConfig::default()).unwrap();
+    fn a_raw_block_pvc_gets_a_pv_without_a_filesystem_type() {
+        let pending = example_request(json!({"volumeMode": "Block"}), json!({}));
+        let request =
+            pending.to_create_volume_request(&local_driver(), &ResolvedConfig::default()).unwrap();
         let access = request.volume_capabilities[0].access_type.clone();
         assert_eq!(access, Some(AccessType::Block(BlockVolume {})));
         // The driver does not know the size, so it is the one of the PVC.
         let volume =
-            to_value(pending.volume(&driver(), &ResolvedConfig::default(), Volume::default()))
+            to_value(pending.to_pv(&local_driver(), &ResolvedConfig::default(), Volume::default()))
                 .unwrap();
         assert_eq!(volume["spec"]["csi"].get("fsType"), None);
         assert_eq!(volume["spec"]["capacity"]["storage"], "50Mi");
     }
 
     #[test]
-    fn each_access_mode_is_a_capability() {
+    fn each_access_mode_of_a_pvc_becomes_one_volume_capability() {
         use Mode::*;
         let modes = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"];
-        let pending = example(json!({"accessModes": modes}), json!({}));
-        let mut driver = driver();
+        let pending = example_request(json!({"accessModes": modes}), json!({}));
+        let mut driver = local_driver();
         for expected in [
             [
                 SingleNodeMultiWriter,
@@ -473,7 +481,8 @@ mod tests {
             ],
             [SingleNodeWriter, SingleNodeWriter, MultiNodeReaderOnly, MultiNodeMultiWriter],
         ] {
-            let request = pending.to_csi(&driver, &ResolvedConfig::default()).unwrap();
+            let request =
+                pending.to_create_volume_request(&driver, &ResolvedConfig::default()).unwrap();
             let modes = request.volume_capabilities.iter().map(|it| it.access_mode.unwrap().mode());
             assert_eq!(modes.collect::<Vec<_>>(), expected);
             driver.capabilities.clear();
@@ -481,10 +490,10 @@ mod tests {
     }
 
     #[test]
-    fn impossible_claims() {
-        let (key, ours, other) = (NODE, "node-1", "node-2");
+    fn a_selector_an_invalid_size_a_forbidden_node_or_two_fs_types_fail_the_request() {
+        let (key, ours, other) = (NODE_TOPOLOGY_KEY, "node-1", "node-2");
         let allowed = |node| json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": key, "values": [node]}]}]});
-        assert!(request(json!({}), allowed(ours)).is_ok());
+        assert!(csi_request_for(json!({}), allowed(ours)).is_ok());
         for (spec, class, expected) in [
             (
                 json!({"selector": {"matchLabels": {"a": "b"}}}),
@@ -499,13 +508,13 @@ mod tests {
                 "the StorageClass sets the filesystem twice, in fstype and csi.storage.k8s.io/fstype",
             ),
         ] {
-            assert_eq!(request(spec, class).unwrap_err(), expected);
+            assert_eq!(csi_request_for(spec, class).unwrap_err(), expected);
         }
     }
 
     /// The driver gets the old parameter too, as from external-provisioner.
     #[test]
-    fn file_systems() {
+    fn the_filesystem_type_comes_from_the_storage_class_or_else_from_the_default() {
         for (parameters, fs_type, rest) in [
             (json!({"csi.storage.k8s.io/fstype": "xfs"}), "xfs", 0),
             (json!({"fstype": "xfs"}), "xfs", 1),
@@ -515,8 +524,8 @@ mod tests {
         ] {
             let mut config = ResolvedConfig::default();
             config.default_fstype = "ext3".into();
-            let request = example(json!({}), json!({"parameters": parameters}))
-                .to_csi(&driver(), &config)
+            let request = example_request(json!({}), json!({"parameters": parameters}))
+                .to_create_volume_request(&local_driver(), &config)
                 .unwrap();
             let Some(AccessType::Mount(mount)) = &request.volume_capabilities[0].access_type else {
                 panic!("{request:?}");

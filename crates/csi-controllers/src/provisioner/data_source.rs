@@ -46,14 +46,14 @@ pub(super) struct ResolvedSource {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PvcDataSource {
     /// An empty volume.
-    Nothing,
-    Copy(SourceKind, String),
+    Empty,
+    CloneOrRestore(SourceKind, String),
     /// Something that another program fills the volume with.
     Populator(String),
 }
 
 impl PvcDataSource {
-    pub(super) fn of(spec: &PersistentVolumeClaimSpec) -> Result<Self, String> {
+    pub(super) fn from_pvc_spec(spec: &PersistentVolumeClaimSpec) -> Result<Self, String> {
         let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
             (Some(source), _) => (&source.api_group, &source.kind, &source.name),
             (None, Some(source)) if source.namespace.as_ref().is_some_and(|it| !it.is_empty()) => {
@@ -62,13 +62,13 @@ impl PvcDataSource {
                 );
             }
             (None, Some(source)) => (&source.api_group, &source.kind, &source.name),
-            (None, None) => return Ok(Self::Nothing),
+            (None, None) => return Ok(Self::Empty),
         };
         Ok(match (group.as_deref().unwrap_or_default(), &**kind) {
             (snapshot_types::SNAPSHOT_API_GROUP, "VolumeSnapshot") => {
-                Self::Copy(SourceKind::Snapshot, name.clone())
+                Self::CloneOrRestore(SourceKind::Snapshot, name.clone())
             }
-            ("", "PersistentVolumeClaim") => Self::Copy(SourceKind::Pvc, name.clone()),
+            ("", "PersistentVolumeClaim") => Self::CloneOrRestore(SourceKind::Pvc, name.clone()),
             _ => Self::Populator(kind.clone()),
         })
     }
@@ -87,7 +87,7 @@ pub(super) struct RequestedVolume<'a> {
 
 impl ResolvedSource {
     /// Finds the source of a PVC, if it can be copied now.
-    pub(super) async fn find(
+    pub(super) async fn resolve(
         client: &Client,
         kind: SourceKind,
         name: &str,
@@ -98,26 +98,28 @@ impl ResolvedSource {
             SourceKind::Snapshot => {
                 let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
                 let Some(snapshot) = snapshots.get_opt(name).await? else {
-                    return Err(missing(format!("VolumeSnapshot {name} does not exist")));
+                    return Err(missing_dependency_error(format!(
+                        "VolumeSnapshot {name} does not exist"
+                    )));
                 };
-                let content = content_of(client, &snapshot).await?;
+                let content = read_snapshot_content(client, &snapshot).await?;
                 let owner = content
                     .as_ref()
                     .map(|it| driver.owner_of_snapshot_content(&it.spec.driver, it));
                 let is_here = owner != Some(ObjectOwner::OtherNode);
-                (snapshot.uid(), check_snapshot(&snapshot, content.as_ref(), target), is_here)
+                (snapshot.uid(), check_restore_source(&snapshot, content.as_ref(), target), is_here)
             }
             SourceKind::Pvc => {
                 let claims =
                     Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
                 let Some(claim) = claims.get_opt(name).await? else {
-                    return Err(missing(format!("PVC {name} does not exist")));
+                    return Err(missing_dependency_error(format!("PVC {name} does not exist")));
                 };
-                let volume = volume_of(client, &claim).await?;
+                let volume = read_bound_pv(client, &claim).await?;
                 let is_here = volume
                     .as_ref()
                     .is_some_and(|it| driver.owner_of_pv(it) == ObjectOwner::ThisProcess);
-                (claim.uid(), check_claim(&claim, volume.as_ref(), target), is_here)
+                (claim.uid(), check_clone_source(&claim, volume.as_ref(), target), is_here)
             }
         };
         let key = ObjectKey { namespace: target.namespace.to_owned(), name: name.to_owned() };
@@ -129,7 +131,7 @@ impl ResolvedSource {
     }
 
     /// The source as the driver knows it.
-    pub(super) fn content(&self) -> VolumeContentSource {
+    pub(super) fn to_content_source(&self) -> VolumeContentSource {
         let handle = self.handle.clone();
         let source = match self.kind {
             SourceKind::Snapshot => Type::Snapshot(SnapshotSource { snapshot_id: handle }),
@@ -139,7 +141,7 @@ impl ResolvedSource {
     }
 }
 
-pub(super) async fn content_of(
+pub(super) async fn read_snapshot_content(
     client: &Client,
     snapshot: &VolumeSnapshot,
 ) -> Result<Option<SnapshotContent>, ReconcileError> {
@@ -149,7 +151,7 @@ pub(super) async fn content_of(
     }
 }
 
-pub(super) async fn volume_of(
+pub(super) async fn read_bound_pv(
     client: &Client,
     claim: &PersistentVolumeClaim,
 ) -> Result<Option<PersistentVolume>, ReconcileError> {
@@ -160,13 +162,13 @@ pub(super) async fn volume_of(
 }
 
 /// Whether an object is being deleted, and not kept for a copy.
-fn is_leaving(object: &impl ResourceExt, finalizer: &str) -> bool {
+fn is_deleted_without_finalizer(object: &impl ResourceExt, finalizer: &str) -> bool {
     object.meta().deletion_timestamp.is_some()
         && !object.finalizers().iter().any(|it| it == finalizer)
 }
 
 /// The handle of a snapshot, or why it cannot become the wanted volume.
-fn check_snapshot(
+fn check_restore_source(
     snapshot: &VolumeSnapshot,
     content: Option<&SnapshotContent>,
     target: RequestedVolume<'_>,
@@ -176,7 +178,7 @@ fn check_snapshot(
     if !driver.has_capability(ControllerCapability::CreateDeleteSnapshot) {
         return Err("the driver does not support snapshots".into());
     }
-    if is_leaving(snapshot, RESTORE_FINALIZER) {
+    if is_deleted_without_finalizer(snapshot, RESTORE_FINALIZER) {
         return Err(format!("VolumeSnapshot {name} is being deleted").into());
     }
     let content = content.filter(|it| it.spec.snapshot_ref.uid == snapshot.metadata.uid);
@@ -212,7 +214,7 @@ fn check_snapshot(
 }
 
 /// The handle of a PVC's volume, or why it cannot be copied to the wanted volume.
-fn check_claim(
+fn check_clone_source(
     claim: &PersistentVolumeClaim,
     volume: Option<&PersistentVolume>,
     target: RequestedVolume<'_>,
@@ -222,7 +224,7 @@ fn check_claim(
     if !driver.has_capability(ControllerCapability::CloneVolume) {
         return Err("the driver cannot clone volumes".into());
     }
-    if is_leaving(claim, CLONE_FINALIZER) {
+    if is_deleted_without_finalizer(claim, CLONE_FINALIZER) {
         return Err(format!("PVC {name} is being deleted").into());
     }
     let owner = volume.map(|it| driver.owner_of_pv(it));
@@ -231,7 +233,7 @@ fn check_claim(
     });
     let is_bound = claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound"));
     let Some(volume) = volume.filter(|_| is_bound) else {
-        return Err(missing(format!("PVC {name} has no volume yet")));
+        return Err(missing_dependency_error(format!("PVC {name} has no volume yet")));
     };
     if InTreePlugin::from_pv_spec(volume).is_some() {
         return Err(format!("PVC {name} has an in-tree volume, which cannot be cloned").into());
@@ -253,7 +255,7 @@ fn check_claim(
     Ok(csi.volume_handle.clone())
 }
 
-fn missing(reason: String) -> ReconcileError {
+fn missing_dependency_error(reason: String) -> ReconcileError {
     ReconcileError::Blocked(FailureCause::DependencyMissing, reason)
 }
 
@@ -266,9 +268,9 @@ mod tests {
     /// Size in GiB, volume mode, a change of the objects, and what the error begins with.
     type RejectionCase = (i64, &'static str, fn(&mut Value), &'static str);
 
-    const NOTHING: fn(&mut Value) = |_| {};
+    const NO_CHANGE: fn(&mut Value) = |_| {};
 
-    fn driver() -> DriverInfo {
+    fn driver_with_snapshots_and_clones() -> DriverInfo {
         DriverInfo {
             name: "disk.acme.io".into(),
             capabilities: vec![
@@ -280,21 +282,21 @@ mod tests {
     }
 
     #[test]
-    fn data_sources() {
+    fn a_pvc_spec_is_classified_as_empty_clone_restore_or_populator() {
         let group = "snapshot.storage.k8s.io";
         for (spec, expected) in [
-            (json!({}), Ok(PvcDataSource::Nothing)),
+            (json!({}), Ok(PvcDataSource::Empty)),
             (
                 json!({"dataSource": {"apiGroup": group, "kind": "VolumeSnapshot", "name": "s"}}),
-                Ok(PvcDataSource::Copy(SourceKind::Snapshot, "s".into())),
+                Ok(PvcDataSource::CloneOrRestore(SourceKind::Snapshot, "s".into())),
             ),
             (
                 json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "c"}}),
-                Ok(PvcDataSource::Copy(SourceKind::Pvc, "c".into())),
+                Ok(PvcDataSource::CloneOrRestore(SourceKind::Pvc, "c".into())),
             ),
             (
                 json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "c"}}),
-                Ok(PvcDataSource::Copy(SourceKind::Pvc, "c".into())),
+                Ok(PvcDataSource::CloneOrRestore(SourceKind::Pvc, "c".into())),
             ),
             (
                 json!({"dataSourceRef": {"apiGroup": "acme.io", "kind": "Backup", "name": "b"}}),
@@ -305,12 +307,12 @@ mod tests {
                 Err("sources in another namespace need the upstream csi-provisioner".into()),
             ),
         ] {
-            assert_eq!(PvcDataSource::of(&from_value(spec).unwrap()), expected);
+            assert_eq!(PvcDataSource::from_pvc_spec(&from_value(spec).unwrap()), expected);
         }
     }
 
     #[test]
-    fn snapshots() {
+    fn a_restore_is_rejected_unless_the_snapshot_is_ready_and_fits_the_new_volume() {
         let check = |size: i64, mode: &str, change: fn(&mut Value)| {
             let mut objects = json!({
                 "snapshot": {
@@ -330,8 +332,8 @@ mod tests {
             change(&mut objects);
             let snapshot: VolumeSnapshot = from_value(objects["snapshot"].take()).unwrap();
             let content: Option<SnapshotContent> = from_value(objects["content"].take()).unwrap();
-            let driver = driver();
-            check_snapshot(
+            let driver = driver_with_snapshots_and_clones();
+            check_restore_source(
                 &snapshot,
                 content.as_ref(),
                 RequestedVolume {
@@ -345,7 +347,7 @@ mod tests {
             .map_err(|error| error.to_string())
         };
         let ok = Ok("snap-7".to_owned());
-        assert_eq!(check(2, "Filesystem", NOTHING), ok);
+        assert_eq!(check(2, "Filesystem", NO_CHANGE), ok);
         assert_eq!(
             check(3, "Filesystem", |it| it["snapshot"]["status"]["restoreSize"] = Value::Null),
             ok
@@ -357,8 +359,8 @@ mod tests {
 
         let not_ready = "VolumeSnapshot s is not ready";
         let cases: [RejectionCase; 8] = [
-            (1, "Filesystem", NOTHING, "VolumeSnapshot s needs a volume of at least 2Gi"),
-            (2, "Block", NOTHING, "VolumeSnapshot s has another volume mode, and"),
+            (1, "Filesystem", NO_CHANGE, "VolumeSnapshot s needs a volume of at least 2Gi"),
+            (2, "Block", NO_CHANGE, "VolumeSnapshot s has another volume mode, and"),
             (2, "Filesystem", |it| it["content"] = Value::Null, not_ready),
             (2, "Filesystem", |it| it["content"]["status"] = Value::Null, not_ready),
             (
@@ -395,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn clones() {
+    fn a_clone_is_rejected_unless_the_source_pvc_is_bound_and_fits_the_new_volume() {
         let check = |size: i64, mode: &str, change: fn(&mut Value)| {
             let mut objects = json!({
                 "claim": {
@@ -415,8 +417,8 @@ mod tests {
             change(&mut objects);
             let claim: PersistentVolumeClaim = from_value(objects["claim"].take()).unwrap();
             let volume: Option<PersistentVolume> = from_value(objects["volume"].take()).unwrap();
-            let driver = driver();
-            check_claim(
+            let driver = driver_with_snapshots_and_clones();
+            check_clone_source(
                 &claim,
                 volume.as_ref(),
                 RequestedVolume {
@@ -429,10 +431,10 @@ mod tests {
             )
             .map_err(|error| error.to_string())
         };
-        assert_eq!(check(2, "Filesystem", NOTHING), Ok("vol-7".to_owned()));
+        assert_eq!(check(2, "Filesystem", NO_CHANGE), Ok("vol-7".to_owned()));
         let cases: [RejectionCase; 7] = [
-            (1, "Filesystem", NOTHING, "a clone of PVC c needs at least 2Gi"),
-            (2, "Block", NOTHING, "PVC c has another volume mode"),
+            (1, "Filesystem", NO_CHANGE, "a clone of PVC c needs at least 2Gi"),
+            (2, "Block", NO_CHANGE, "PVC c has another volume mode"),
             (2, "Filesystem", |it| it["volume"] = Value::Null, "PVC c has no volume yet"),
             (
                 2,

@@ -32,17 +32,17 @@ use crate::volumes::driver_info::{DRIVER_NAME_LABEL, DriverInfo};
 use crate::volumes::secrets::{self, PlaceholderValues};
 
 /// A local volume is released a moment before the kubelet has unmounted it.
-const TIME_TO_UNMOUNT: Duration = Duration::from_secs(10);
+const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// While the watch lists the PVs.
 const LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Usually a change comes first.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The UID of a PV that a node has labelled. Nodes with the same topology would otherwise take turns.
-const LABELLED: &str = "csi-identity/labelled-uid";
+const LABELLED_UID_ANNOTATION: &str = "csi-identity/labelled-uid";
 
 /// The step that changes only the metadata of a PersistentVolume.
-const UPDATE: &str = "update";
+const UPDATE_STEP: &str = "update";
 
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let attaches = context.driver.has_capability(ControllerCapability::PublishUnpublishVolume);
@@ -80,12 +80,12 @@ struct DeletionReconciler {
 enum DeletionStep {
     Nothing,
     /// Its PersistentVolume must not go before the volume.
-    Protect,
+    AddFinalizer,
     /// Its PersistentVolume may go, and the volume stays.
-    Release,
-    Delete,
+    RemoveFinalizer,
+    DeleteVolume,
     /// Without the labels of this node, it is missing from the lists of this node.
-    Label,
+    AddOwnershipLabels,
 }
 
 /// Decides what a volume needs. Nothing, if it is not surely taken care of here.
@@ -100,17 +100,17 @@ fn next_step(volume: &PersistentVolume, driver: &DriverInfo, protects: bool) -> 
     let is_being_deleted = volume.metadata.deletion_timestamp.is_some();
     match (spec.persistent_volume_reclaim_policy.as_deref(), status.phase.as_deref()) {
         (Some("Delete"), Some("Released")) if is_protected || !is_being_deleted => {
-            DeletionStep::Delete
+            DeletionStep::DeleteVolume
         }
         (Some("Delete"), Some("Bound")) if protects && !is_protected && !is_being_deleted => {
-            DeletionStep::Protect
+            DeletionStep::AddFinalizer
         }
-        (Some("Retain" | "Recycle"), _) if is_protected => DeletionStep::Release,
+        (Some("Retain" | "Recycle"), _) if is_protected => DeletionStep::RemoveFinalizer,
         _ if driver.local_node().is_some()
             && !driver.matches_ownership_labels(volume.labels())
             && !is_labelled_since_creation(volume) =>
         {
-            DeletionStep::Label
+            DeletionStep::AddOwnershipLabels
         }
         _ => DeletionStep::Nothing,
     }
@@ -121,7 +121,7 @@ fn is_labelled_since_creation(volume: &PersistentVolume) -> bool {
     volume.labels().contains_key(DRIVER_NAME_LABEL)
         && volume
             .annotations()
-            .get(LABELLED)
+            .get(LABELLED_UID_ANNOTATION)
             .is_some_and(|uid| Some(uid) == volume.meta().uid.as_ref())
 }
 
@@ -141,7 +141,7 @@ impl Reconciler for DeletionReconciler {
         // What the watch has seen may be old, and a deleted volume does not come back.
         let volume = volumes.get(name).await?;
         let step = next_step(&volume, driver, config.features.pv_finalizer);
-        if step == DeletionStep::Delete && self.is_attached(&volume).await? {
+        if step == DeletionStep::DeleteVolume && self.is_attached(&volume).await? {
             attempts.begin_step("wait", &id.uid)?;
             events.emit_normal(
                 volume.object_ref(&()),
@@ -152,29 +152,29 @@ impl Reconciler for DeletionReconciler {
         }
         match step {
             DeletionStep::Nothing => Ok(()),
-            DeletionStep::Protect | DeletionStep::Release => {
-                attempts.begin_step(UPDATE, &(&id.uid, step == DeletionStep::Protect))?;
+            DeletionStep::AddFinalizer | DeletionStep::RemoveFinalizer => {
+                attempts.begin_step(UPDATE_STEP, &(&id.uid, step == DeletionStep::AddFinalizer))?;
                 merge_finalizer(
                     client,
                     &volume,
                     PROVISIONER_FINALIZER,
-                    step == DeletionStep::Protect,
+                    step == DeletionStep::AddFinalizer,
                 )
                 .await
             }
-            DeletionStep::Label => {
-                attempts.begin_step(UPDATE, &id.uid)?;
+            DeletionStep::AddOwnershipLabels => {
+                attempts.begin_step(UPDATE_STEP, &id.uid)?;
                 let patch = json!({"metadata": {
                     "uid": volume.uid(),
                     "labels": driver.ownership_labels(),
-                    "annotations": {LABELLED: volume.uid()},
+                    "annotations": {LABELLED_UID_ANNOTATION: volume.uid()},
                 }});
                 Ok(volumes.patch(name, &Patch::Merge(patch)).await.map(drop)?)
             }
-            DeletionStep::Delete => {
+            DeletionStep::DeleteVolume => {
                 attempts.begin_step("delete", &id.uid)?;
                 call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
-                self.delete(&volume).await?;
+                self.delete_in_driver(&volume).await?;
                 let preconditions =
                     Some(Preconditions { uid: volume.uid(), resource_version: None });
                 let parameters = DeleteParams { preconditions, ..DeleteParams::default() };
@@ -188,7 +188,7 @@ impl Reconciler for DeletionReconciler {
     }
 
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
-        let reason = if step == UPDATE { "VolumeFailedUpdate" } else { "VolumeFailedDelete" };
+        let reason = if step == UPDATE_STEP { "VolumeFailedUpdate" } else { "VolumeFailedDelete" };
         self.context.events.emit_warning(
             id.object_reference::<PersistentVolume>(&()),
             reason,
@@ -199,7 +199,7 @@ impl Reconciler for DeletionReconciler {
 
 impl DeletionReconciler {
     /// Deletes a volume in the driver, unless another PV needs the volume.
-    async fn delete(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
+    async fn delete_in_driver(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
         let ControllerContext {
             client,
             driver,
@@ -215,7 +215,9 @@ impl DeletionReconciler {
         let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
         let labels = [("class", class.unwrap_or_default())];
         let (secrets, missing) =
-            match secrets::read_secret(client, self.secret(volume).await?.as_ref()).await {
+            match secrets::read_secret(client, self.deletion_secret_ref(volume).await?.as_ref())
+                .await
+            {
                 // It may have gone with the PVC's namespace, and not every driver needs it here.
                 Err(error @ (ReconcileError::Failed(_) | ReconcileError::Forbidden(_))) => {
                     tracing::warn!(
@@ -226,7 +228,9 @@ impl DeletionReconciler {
                 }
                 secrets => (secrets?, String::new()),
             };
-        if let Some(other) = self.find_user(&csi.volume_handle, &volume.name_any()).await? {
+        if let Some(other) =
+            self.find_pv_using_volume(&csi.volume_handle, &volume.name_any()).await?
+        {
             if other == volume.name_any() {
                 return Err(ReconcileError::Conflict);
             }
@@ -245,7 +249,7 @@ impl DeletionReconciler {
         {
             if error.grpc_code() == Some(Code::FailedPrecondition)
                 && driver.local_node().is_some()
-                && is_just_released(volume, Timestamp::now())
+                && was_just_released(volume, Timestamp::now())
             {
                 return Err(ReconcileError::Pending("the volume may still be mounted"));
             }
@@ -259,7 +263,7 @@ impl DeletionReconciler {
     }
 
     /// The name of a PV that needs a volume, or through which the volume is attached.
-    async fn find_user(
+    async fn find_pv_using_volume(
         &self,
         volume_id: &str,
         released_pv: &str,
@@ -269,8 +273,8 @@ impl DeletionReconciler {
         if !may_be_shared.ok_or(ReconcileError::Conflict)? {
             return Ok(None);
         }
-        for volume in &pv_references::find(&self.context, volume_id).await? {
-            if pv_references::needs_volume(volume) || self.is_attached(volume).await? {
+        for volume in &pv_references::list_pvs_of_volume(&self.context, volume_id).await? {
+            if pv_references::pv_needs_volume(volume) || self.is_attached(volume).await? {
                 return Ok(volume.metadata.name.clone());
             }
         }
@@ -283,7 +287,7 @@ impl DeletionReconciler {
     }
 
     /// The secret with which a volume is deleted.
-    async fn secret(
+    async fn deletion_secret_ref(
         &self,
         volume: &PersistentVolume,
     ) -> Result<Option<SecretReference>, ReconcileError> {
@@ -307,10 +311,10 @@ impl DeletionReconciler {
     }
 }
 
-fn is_just_released(volume: &PersistentVolume, now: Timestamp) -> bool {
+fn was_just_released(volume: &PersistentVolume, now: Timestamp) -> bool {
     let status = volume.status.as_ref();
     let released = status.and_then(|status| status.last_phase_transition_time.as_ref());
-    released.is_some_and(|time| now.duration_since(time.0).unsigned_abs() < TIME_TO_UNMOUNT)
+    released.is_some_and(|time| now.duration_since(time.0).unsigned_abs() < UNMOUNT_GRACE_PERIOD)
 }
 
 #[cfg(test)]
@@ -320,7 +324,7 @@ mod tests {
     use super::*;
     use crate::api::well_known_names::PROVISIONED_BY_ANNOTATION;
 
-    fn step(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> DeletionStep {
+    fn next_step_for(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> DeletionStep {
         let driver = DriverInfo::example();
         let mut volume = json!({
             "metadata": {
@@ -341,47 +345,52 @@ mod tests {
         next_step(&from_value(volume).unwrap(), &driver, true)
     }
 
-    fn unprotected(volume: &mut Value) {
+    fn remove_finalizer(volume: &mut Value) {
         volume["metadata"]["finalizers"] = json!(["kubernetes.io/pv-protection"]);
     }
 
-    fn being_deleted(volume: &mut Value) {
+    fn set_deletion_timestamp(volume: &mut Value) {
         volume["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
     }
 
     #[test]
-    fn steps() {
+    fn the_next_step_for_a_pv_depends_on_its_phase_reclaim_policy_and_finalizer() {
         for (phase, policy, change, expected) in [
-            ("Released", "Delete", (|_| {}) as fn(&mut Value), DeletionStep::Delete),
-            ("Released", "Delete", being_deleted, DeletionStep::Delete),
-            ("Released", "Delete", unprotected, DeletionStep::Delete),
+            ("Released", "Delete", (|_| {}) as fn(&mut Value), DeletionStep::DeleteVolume),
+            ("Released", "Delete", set_deletion_timestamp, DeletionStep::DeleteVolume),
+            ("Released", "Delete", remove_finalizer, DeletionStep::DeleteVolume),
             // The volume is already deleted.
             (
                 "Released",
                 "Delete",
                 |it| {
-                    unprotected(it);
-                    being_deleted(it);
+                    remove_finalizer(it);
+                    set_deletion_timestamp(it);
                 },
                 DeletionStep::Nothing,
             ),
-            ("Released", "Retain", |_| {}, DeletionStep::Release),
-            ("Released", "Retain", unprotected, DeletionStep::Nothing),
+            ("Released", "Retain", |_| {}, DeletionStep::RemoveFinalizer),
+            ("Released", "Retain", remove_finalizer, DeletionStep::Nothing),
             ("Bound", "Delete", |_| {}, DeletionStep::Nothing),
-            ("Bound", "Delete", being_deleted, DeletionStep::Nothing),
-            ("Bound", "Delete", unprotected, DeletionStep::Protect),
-            ("Bound", "Retain", |_| {}, DeletionStep::Release),
-            ("Bound", "Delete", |it| it["metadata"]["labels"] = Value::Null, DeletionStep::Label),
+            ("Bound", "Delete", set_deletion_timestamp, DeletionStep::Nothing),
+            ("Bound", "Delete", remove_finalizer, DeletionStep::AddFinalizer),
+            ("Bound", "Retain", |_| {}, DeletionStep::RemoveFinalizer),
+            (
+                "Bound",
+                "Delete",
+                |it| it["metadata"]["labels"] = Value::Null,
+                DeletionStep::AddOwnershipLabels,
+            ),
             ("Available", "Delete", |_| {}, DeletionStep::Nothing),
             ("Pending", "Delete", |_| {}, DeletionStep::Nothing),
             ("Failed", "Delete", |_| {}, DeletionStep::Nothing),
         ] {
-            assert_eq!(step(phase, policy, change), expected, "{phase} {policy}");
+            assert_eq!(next_step_for(phase, policy, change), expected, "{phase} {policy}");
         }
     }
 
     #[test]
-    fn foreign_volumes_are_left_alone() {
+    fn a_released_pv_of_another_driver_or_node_is_not_changed() {
         let changes: [fn(&mut Value); 5] = [
             |it| {
                 it["metadata"]["annotations"][PROVISIONED_BY_ANNOTATION] =
@@ -397,16 +406,21 @@ mod tests {
         ];
         for (index, change) in changes.into_iter().enumerate() {
             for policy in ["Delete", "Retain"] {
-                assert_eq!(step("Released", policy, change), DeletionStep::Nothing, "{index}");
+                assert_eq!(
+                    next_step_for("Released", policy, change),
+                    DeletionStep::Nothing,
+                    "{index}"
+                );
             }
         }
         // Somebody has written this PersistentVolume, not a provisioner.
-        let written = step("Released", "Delete", |it| it["metadata"]["annotations"] = Value::Null);
-        assert_eq!(written, DeletionStep::Delete);
+        let written =
+            next_step_for("Released", "Delete", |it| it["metadata"]["annotations"] = Value::Null);
+        assert_eq!(written, DeletionStep::DeleteVolume);
     }
 
     #[test]
-    fn volumes_that_may_still_be_mounted() {
+    fn a_pv_counts_as_just_released_for_ten_seconds() {
         let now: Timestamp = "2026-01-02T03:04:15Z".parse().unwrap();
         for (released, expected) in [
             (json!("2026-01-02T03:04:14Z"), true),
@@ -417,7 +431,7 @@ mod tests {
         ] {
             let volume = json!({"status": {"lastPhaseTransitionTime": released}});
             let volume: PersistentVolume = from_value(volume).unwrap();
-            assert_eq!(is_just_released(&volume, now), expected, "{released}");
+            assert_eq!(was_just_released(&volume, now), expected, "{released}");
         }
     }
 }

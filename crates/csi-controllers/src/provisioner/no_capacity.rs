@@ -19,8 +19,8 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::create_request::{class_name, is_pending};
-use super::storage_classes::{StorageClassCache, is_immediate};
+use super::create_request::{is_pending, storage_class_name};
+use super::storage_classes::{StorageClassCache, has_immediate_binding};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
@@ -33,12 +33,12 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DRIVER_NAME_LABEL;
 
 /// By then most claims have a node, and a new class has its capacities.
-const DELAY: Duration = Duration::from_secs(10);
+const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// The nodes of the first capacities of a class report, one after the other, because some may be down.
-const REPORTERS: u32 = 3;
-const TIME_PER_REPORTER: Duration = Duration::from_secs(2 * 60);
+const REPORTING_NODES: u32 = 3;
+const DELAY_PER_REPORTING_NODE: Duration = Duration::from_secs(2 * 60);
 /// Further claims go without an explanation. They may all be those of other drivers.
-const MAX_CLAIMS: usize = 200;
+const MAX_TRACKED_PVCS: usize = 200;
 
 pub(super) fn start(
     context: &ControllerContext,
@@ -61,7 +61,7 @@ pub(super) fn start(
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
             queue.add_or_cancel(
                 ObjectId::from_object(claim),
-                shortage.see(claim, matches!(event, Event::Delete(_))),
+                shortage.track_pvc(claim, matches!(event, Event::Delete(_))),
             );
         }
     }));
@@ -88,10 +88,10 @@ impl Reconciler for NoCapacityReporter {
     ) -> Result<(), ReconcileError> {
         let Some(class) = self.claims.lock().get(id).cloned() else { return Ok(()) };
         attempts.begin_step("explain", &class)?;
-        attempts.require_step_age(DELAY)?;
-        let result = match self.reason(&class).await? {
+        attempts.require_step_age(REPORT_DELAY)?;
+        let result = match self.prepare_report(&class).await? {
             Some((rank, reason)) => {
-                attempts.require_step_age(TIME_PER_REPORTER * rank)?;
+                attempts.require_step_age(DELAY_PER_REPORTING_NODE * rank)?;
                 // A break of the watch can hide the deletion of a claim.
                 match id.read_object::<PersistentVolumeClaim>(&self.context.client).await {
                     Ok(claim) if waits_for_scheduler(&claim) => return Err(reason.into()),
@@ -114,33 +114,35 @@ impl Reconciler for NoCapacityReporter {
 
 impl NoCapacityReporter {
     /// Returns whether the claim may need an explanation.
-    fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
+    fn track_pvc(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
         claims.remove(&id);
-        if is_deleted || claims.len() >= MAX_CLAIMS || !waits_for_scheduler(claim) {
+        if is_deleted || claims.len() >= MAX_TRACKED_PVCS || !waits_for_scheduler(claim) {
             return false;
         }
-        let class = class_name(claim);
-        self.classes.has(&class) != Some(false) && claims.insert(id, class).is_none()
+        let class = storage_class_name(claim);
+        self.classes.is_own_class(&class) != Some(false) && claims.insert(id, class).is_none()
     }
 
     /// Why the class has no free space, and how many nodes report that before this one. None if some node
     /// may have free space, or if only other nodes report.
-    async fn reason(&self, name: &str) -> Result<Option<(u32, String)>, ReconcileError> {
+    async fn prepare_report(&self, name: &str) -> Result<Option<(u32, String)>, ReconcileError> {
         let ControllerContext { driver, driver_client, .. } = &self.context;
-        let class = self.classes.all().await?.into_iter().find(|class| class.name_any() == name);
-        let Some(class) = class.filter(|class| !is_immediate(class)) else { return Ok(None) };
+        let class = self.classes.list().await?.into_iter().find(|class| class.name_any() == name);
+        let Some(class) = class.filter(|class| !has_immediate_binding(class)) else {
+            return Ok(None);
+        };
         let answer = driver_client.get_class_capacity(&class, driver.local_topology()).await;
         let Some(refusal) = answer.ok().and_then(|capacity| capacity.no_capacity_reason) else {
             return Ok(None);
         };
 
         let mut ranks = self.ranks.lock().await;
-        ranks.retain(|_, (time, _)| time.elapsed() < DELAY);
+        ranks.retain(|_, (time, _)| time.elapsed() < REPORT_DELAY);
         let rank = match ranks.get(name) {
             Some((_, rank)) => *rank,
             None => {
-                let rank = self.rank(name).await?;
+                let rank = self.reporting_rank(name).await?;
                 ranks.insert(name.to_owned(), (Instant::now(), rank));
                 rank
             }
@@ -152,7 +154,7 @@ impl NoCapacityReporter {
     }
 
     /// The place of this node among the reporters of a class, unless some node has free space.
-    async fn rank(&self, class: &str) -> Result<Option<u32>, ReconcileError> {
+    async fn reporting_rank(&self, class: &str) -> Result<Option<u32>, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
         let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
         let api = Api::<CSIStorageCapacity>::namespaced(client.clone(), namespace);
@@ -166,7 +168,8 @@ impl NoCapacityReporter {
             rank = rank.or(driver.matches_ownership_labels(capacity.labels()).then_some(count));
             count += 1;
             let largest = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
-            (rank.is_none() && count >= REPORTERS) || largest.and_then(quantity_to_bytes) > Some(0)
+            (rank.is_none() && count >= REPORTING_NODES)
+                || largest.and_then(quantity_to_bytes) > Some(0)
         });
         match is_not_needed.await.map_err(ReconcileError::from) {
             // The scheduler does not wait for capacities then, and the log already names the API.

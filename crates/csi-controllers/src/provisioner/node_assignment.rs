@@ -13,9 +13,9 @@ use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
-use super::create_request::{class_name, is_pending, requested_bytes};
-use super::selected_node::{self, REPORTER};
-use super::storage_classes::{StorageClassCache, is_immediate};
+use super::create_request::{is_pending, requested_bytes, storage_class_name};
+use super::selected_node::{self, REPORTER_ANNOTATION};
+use super::storage_classes::{StorageClassCache, has_immediate_binding};
 use crate::api::error::ReconcileError;
 use crate::api::metadata::update_metadata;
 use crate::api::object_id::ObjectId;
@@ -30,11 +30,11 @@ use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::check_allowed_topologies;
 
 /// The mean time between the turns of two nodes. A change has to reach all nodes in much less.
-const TURN_INTERVAL: Duration = Duration::from_millis(200);
+const NODE_SLOT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a full node asks its driver again.
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// How often some node checks that the selected node of a waiting claim still exists.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const SELECTED_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REPORTER_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 pub(super) fn start(
@@ -56,7 +56,7 @@ pub(super) fn start(
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
             queue.add_or_cancel(
                 ObjectId::from_object(claim),
-                placement.see(claim, matches!(event, Event::Delete(_))),
+                placement.track_pvc(claim, matches!(event, Event::Delete(_))),
             );
         }
     }));
@@ -98,9 +98,9 @@ impl Reconciler for NodeAssignmentReconciler {
         let Some(claim) = self.claims.lock().get(id).cloned() else { return Ok(()) };
         attempts.begin_step("place", &(&claim.node, claim.refusals))?;
         match &claim.node {
-            None => self.take(id, &claim, attempts).await,
+            None => self.assign_to_this_node(id, &claim, attempts).await,
             Some(node) if *node == self.node.name => Ok(()),
-            Some(node) => self.check_other_node(id, &claim, node, attempts).await,
+            Some(node) => self.check_selected_node(id, &claim, node, attempts).await,
         }
     }
 
@@ -112,7 +112,7 @@ impl Reconciler for NodeAssignmentReconciler {
 
 impl NodeAssignmentReconciler {
     /// Remembers what is needed of a claim. Returns whether it waits for another node, or for any.
-    fn see(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
+    fn track_pvc(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
         let old = claims.remove(&id);
         let owner = self.context.driver.owner_of_pvc(claim).unwrap_or(ObjectOwner::OtherDriver);
@@ -123,13 +123,13 @@ impl NodeAssignmentReconciler {
         let (turn, refusals) =
             old.map_or_else(|| (fastrand::f64(), 0), |it| (it.turn, it.refusals));
         let refusals = refusals + u32::from(was_here && owner != ObjectOwner::ThisProcess);
-        let [node, reporter] =
-            [SELECTED_NODE_ANNOTATION, REPORTER].map(|it| claim.annotations().get(it).cloned());
+        let [node, reporter] = [SELECTED_NODE_ANNOTATION, REPORTER_ANNOTATION]
+            .map(|it| claim.annotations().get(it).cloned());
         let size = claim.spec.as_ref().and_then(|it| requested_bytes(it).ok()).unwrap_or_default();
         claims.insert(
             id,
             PendingPvc {
-                class: class_name(claim),
+                class: storage_class_name(claim),
                 size,
                 node,
                 reporter,
@@ -142,7 +142,7 @@ impl NodeAssignmentReconciler {
     }
 
     /// Takes a claim for this node, unless the scheduler will choose one.
-    async fn take(
+    async fn assign_to_this_node(
         &self,
         id: &ObjectId,
         claim: &PendingPvc,
@@ -151,7 +151,7 @@ impl NodeAssignmentReconciler {
         let (ControllerContext { client, config, .. }, node) = (&self.context, &self.node.name);
         let round = config
             .node_deployment_base_delay
-            .unwrap_or(self.node_count.interval_for_all_nodes(TURN_INTERVAL).await);
+            .unwrap_or(self.node_count.interval_for_all_nodes(NODE_SLOT_INTERVAL).await);
         let round = round.min(config.node_deployment_max_delay);
         // After this node has failed, the others come first.
         let backoff = round
@@ -160,35 +160,43 @@ impl NodeAssignmentReconciler {
         let turn = round.mul_f64(claim.turn) + backoff.min(config.max_backoff);
         attempts.require_step_age(turn)?;
 
-        let reason = match self.can_take(claim).await {
-            Ok(true) => return selected_node::select(client, id, None, Some(node)).await.map(drop),
+        let reason = match self.can_provision_here(claim).await {
+            Ok(true) => {
+                return selected_node::change_selected_node(client, id, None, Some(node))
+                    .await
+                    .map(drop);
+            }
             Ok(false) => return Ok(()),
             Err(reason) => reason,
         };
         // When all nodes have had their turn, one of them tells the user.
         attempts.require_step_age(turn + round)?;
-        attempts.limit_backoff(POLL_INTERVAL);
-        if !self.is_reporter(id, claim).await? {
+        attempts.limit_backoff(CAPACITY_POLL_INTERVAL);
+        if !self.try_become_reporter(id, claim).await? {
             return Err(ReconcileError::Pending("waiting for free capacity, or for another node"));
         }
         Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
     }
 
     /// Makes this node the one that reports on a claim, unless another does.
-    async fn is_reporter(&self, id: &ObjectId, claim: &PendingPvc) -> Result<bool, ReconcileError> {
+    async fn try_become_reporter(
+        &self,
+        id: &ObjectId,
+        claim: &PendingPvc,
+    ) -> Result<bool, ReconcileError> {
         let node = &self.node.name;
         let other = claim.reporter.as_ref().filter(|it| *it != node);
         // Now and then, some node checks that the other still exists.
         if other.is_some()
-            && self.node_count.random_delay(REPORTER_CHECK_INTERVAL).await > POLL_INTERVAL
+            && self.node_count.random_delay(REPORTER_CHECK_INTERVAL).await > CAPACITY_POLL_INTERVAL
         {
             return Ok(false);
         }
-        self.forget_if_gone(id).await?;
+        self.forget_if_deleted(id).await?;
         match other {
             Some(other)
                 if !matches!(
-                    selected_node::problem(&self.context, other, Duration::MAX).await,
+                    selected_node::why_node_is_unusable(&self.context, other, Duration::MAX).await,
                     Ok(Some(_))
                 ) =>
             {
@@ -199,20 +207,20 @@ impl NodeAssignmentReconciler {
         }
         update_metadata::<PersistentVolumeClaim>(&self.context.client, id, |metadata| {
             let annotations = metadata.annotations.get_or_insert_default();
-            annotations.insert(REPORTER.to_owned(), node.clone()) == claim.reporter
+            annotations.insert(REPORTER_ANNOTATION.to_owned(), node.clone()) == claim.reporter
                 && !annotations.contains_key(SELECTED_NODE_ANNOTATION)
         })
         .await
     }
 
     /// False if it is not for the nodes to choose. Fails with the reason why this node cannot.
-    async fn can_take(&self, claim: &PendingPvc) -> Result<bool, ReconcileError> {
+    async fn can_provision_here(&self, claim: &PendingPvc) -> Result<bool, ReconcileError> {
         let ControllerContext { driver, config, driver_watch, .. } = &self.context;
-        let mut classes = self.classes.all().await?.into_iter();
+        let mut classes = self.classes.list().await?.into_iter();
         let class = classes.find(|class| class.name_any() == claim.class);
         let class =
             class.ok_or_else(|| format!("the driver has no StorageClass {}", claim.class))?;
-        if !is_immediate(&class) || !config.node_deployment_immediate_binding {
+        if !has_immediate_binding(&class) || !config.node_deployment_immediate_binding {
             return Ok(false);
         }
         check_allowed_topologies(&class, &self.node.topology)?;
@@ -232,28 +240,31 @@ impl NodeAssignmentReconciler {
     }
 
     /// Gives a claim back to the scheduler if no provisioner will ever work on its node.
-    async fn check_other_node(
+    async fn check_selected_node(
         &self,
         id: &ObjectId,
         claim: &PendingPvc,
         node: &str,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let round = self.node_count.interval_for_all_nodes(CHECK_INTERVAL).await;
+        let round = self.node_count.interval_for_all_nodes(SELECTED_NODE_CHECK_INTERVAL).await;
         // Most claims have their volume long before.
-        attempts.require_step_age(CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
-        self.forget_if_gone(id).await?;
-        let problem = selected_node::problem(&self.context, node, Duration::MAX).await;
+        attempts.require_step_age(SELECTED_NODE_CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
+        self.forget_if_deleted(id).await?;
+        let problem = selected_node::why_node_is_unusable(&self.context, node, Duration::MAX).await;
         let is_first = matches!(problem, Ok(Some(_))) && !claim.lacks_driver;
         self.claims.lock().entry(id.clone()).and_modify(|it| it.lacks_driver = is_first);
         // During a rolling update, the driver is missing for a moment.
-        if is_first && selected_node::problem(&self.context, node, Duration::ZERO).await?.is_none()
+        if is_first
+            && selected_node::why_node_is_unusable(&self.context, node, Duration::ZERO)
+                .await?
+                .is_none()
         {
-            return Err(attempts.requeue_after(selected_node::REGISTRATION_TIME));
+            return Err(attempts.requeue_after(selected_node::REGISTRATION_GRACE_PERIOD));
         }
         match problem {
             Ok(Some(reason)) => {
-                Err(selected_node::reschedule(&self.context.client, id, node, reason).await)
+                Err(selected_node::reschedule_pvc(&self.context.client, id, node, reason).await)
             }
             Err(error @ ReconcileError::Forbidden(_)) => {
                 self.refused.call_once(|| tracing::warn!("cannot check other nodes: {error}"));
@@ -264,7 +275,7 @@ impl NodeAssignmentReconciler {
     }
 
     /// A break of the watch can hide the deletion of a claim.
-    async fn forget_if_gone(&self, id: &ObjectId) -> Result<(), ReconcileError> {
+    async fn forget_if_deleted(&self, id: &ObjectId) -> Result<(), ReconcileError> {
         let result = id.read_object::<PersistentVolumeClaim>(&self.context.client).await;
         if matches!(result, Err(ReconcileError::ObjectDeleted)) {
             self.claims.lock().remove(id);

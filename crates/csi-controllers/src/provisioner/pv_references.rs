@@ -34,7 +34,7 @@ struct PvReferenceState {
 }
 
 impl PvReferenceState {
-    fn set(&mut self, name: u64, volume: Option<(u64, bool)>) {
+    fn set_pv(&mut self, name: u64, volume: Option<(u64, bool)>) {
         if let Some((id, _)) = self.volumes.remove(&name)
             && let Some(count @ 2..) = self.counts.remove(&id)
         {
@@ -59,10 +59,11 @@ impl PvReferenceIndex {
                 }
                 Event::InitDone => state.is_listing = false,
                 Event::Apply(volume) | Event::InitApply(volume) | Event::Delete(volume) => {
-                    let id = id_of(volume, &driver).filter(|_| !matches!(event, Event::Delete(_)));
-                    state.set(
-                        hash(&volume.name_any()),
-                        id.map(|id| (hash(&disk_key(&driver, &id)), needs_volume(volume))),
+                    let id = managed_volume_id(volume, &driver)
+                        .filter(|_| !matches!(event, Event::Delete(_)));
+                    state.set_pv(
+                        hash_text(&volume.name_any()),
+                        id.map(|id| (hash_text(&disk_key(&driver, &id)), pv_needs_volume(volume))),
                     );
                 }
             }
@@ -83,15 +84,15 @@ impl PvReferenceIndex {
         volume_id: &str,
         released_pv: &str,
     ) -> Option<bool> {
-        let (state, id) = (self.0.lock(), hash(&disk_key(driver, volume_id)));
-        let is_released = state.volumes.get(&hash(released_pv)) == Some(&(id, false));
+        let (state, id) = (self.0.lock(), hash_text(&disk_key(driver, volume_id)));
+        let is_released = state.volumes.get(&hash_text(released_pv)) == Some(&(id, false));
         let is_only_pv = is_released && state.counts.get(&id) == Some(&1);
         (!state.is_listing).then_some(!is_only_pv)
     }
 }
 
 /// Lists all PVs, and returns those that refer to a volume.
-pub(super) async fn find(
+pub(super) async fn list_pvs_of_volume(
     context: &ControllerContext,
     volume_id: &str,
 ) -> Result<Vec<PersistentVolume>, ReconcileError> {
@@ -102,7 +103,7 @@ pub(super) async fn find(
         &Api::all(context.client.clone()),
         ListParams::default(),
         |volume| {
-            if id_of(&volume, driver).is_some_and(|id| disk_key(driver, &id) == key) {
+            if managed_volume_id(&volume, driver).is_some_and(|id| disk_key(driver, &id) == key) {
                 found.push(volume);
             }
         },
@@ -112,7 +113,7 @@ pub(super) async fn find(
 }
 
 /// False if a PV asks for the deletion of its volume.
-pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
+pub(super) fn pv_needs_volume(volume: &PersistentVolume) -> bool {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     let policy =
         volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
@@ -120,7 +121,10 @@ pub(super) fn needs_volume(volume: &PersistentVolume) -> bool {
 }
 
 /// The ID of a PV's volume, unless the volume is surely managed elsewhere.
-fn id_of<'a>(volume: &'a PersistentVolume, driver: &DriverInfo) -> Option<Cow<'a, str>> {
+fn managed_volume_id<'a>(
+    volume: &'a PersistentVolume,
+    driver: &DriverInfo,
+) -> Option<Cow<'a, str>> {
     let spec = volume.spec.as_ref().filter(|_| driver.may_manage_pv(volume))?;
     // We do not translate these three kinds of in-tree PVs. Cinder and Portworx use the same IDs in
     // CSI PVs. A vSphere path matches no CSI PV that has a UUID.
@@ -137,7 +141,11 @@ fn id_of<'a>(volume: &'a PersistentVolume, driver: &DriverInfo) -> Option<Cow<'a
 }
 
 /// Whether a PV refers to a volume. A false match would hide a leak.
-pub(super) fn refers_to(driver: &DriverInfo, volume: &PersistentVolume, volume_id: &str) -> bool {
+pub(super) fn pv_refers_to_volume(
+    driver: &DriverInfo,
+    volume: &PersistentVolume,
+    volume_id: &str,
+) -> bool {
     let handle = &csi_source(volume).unwrap_or_default().volume_handle;
     let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     // The key of a GCE disk lacks the zone, but a CSI PV has the zone.
@@ -157,7 +165,7 @@ fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
     }
 }
 
-fn hash(text: &str) -> u64 {
+fn hash_text(text: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(text)
 }
 
@@ -180,7 +188,10 @@ mod tests {
             ("own", None, true),
             ("other", None, true),
         ] {
-            references.0.lock().set(hash(pv), volume.map(|(id, is_needed)| (hash(id), is_needed)));
+            references
+                .0
+                .lock()
+                .set_pv(hash_text(pv), volume.map(|(id, is_needed)| (hash_text(id), is_needed)));
             let is_shared = references.may_be_shared(&DriverInfo::example(), "disk", "own");
             assert_eq!(is_shared, Some(expected), "{pv}: {volume:?}");
         }
@@ -188,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_in_tree_pv_refers_to_its_disk_also_without_a_translation() {
+    fn the_volume_id_is_found_in_in_tree_pvs_that_cannot_be_translated() {
         for (name, spec) in [
             ("cinder.csi.openstack.org", json!({"cinder": {"volumeID": "disk"}})),
             ("pxd.portworx.com", json!({"portworxVolume": {"volumeID": "disk"}})),
@@ -196,12 +207,12 @@ mod tests {
         ] {
             let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
             let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
-            assert_eq!(id_of(&volume, &driver).as_deref(), Some("disk"), "{spec}");
+            assert_eq!(managed_volume_id(&volume, &driver).as_deref(), Some("disk"), "{spec}");
         }
     }
 
     #[test]
-    fn a_pv_refers_to_its_disk_in_any_spelling_but_not_to_another_zone() {
+    fn a_pv_matches_equivalent_ids_of_its_disk_but_not_a_disk_in_another_zone() {
         let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
         let csi = |handle: &str| json!({"csi": {"volumeHandle": handle}});
         let gce_id = "projects/shop/zones/us-east1-b/disks/data";
@@ -215,12 +226,12 @@ mod tests {
         ] {
             let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
             let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
-            assert_eq!(refers_to(&driver, &volume, id), expected, "{spec}");
+            assert_eq!(pv_refers_to_volume(&driver, &volume, id), expected, "{spec}");
         }
     }
 
     #[test]
-    fn spellings_of_one_disk_have_one_key() {
+    fn equivalent_ids_of_one_disk_have_the_same_disk_key() {
         let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
         let in_tree = "projects/UNSPECIFIED/zones/UNSPECIFIED/disks/data";
         for (name, ids, is_same) in [

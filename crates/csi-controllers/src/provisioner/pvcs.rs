@@ -16,12 +16,12 @@ use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
 
 use super::create_request::{
-    ProvisioningRequest, class_name, is_pending, requested_bytes, volume_name,
+    ProvisioningRequest, generated_pv_name, is_pending, requested_bytes, storage_class_name,
 };
 use super::data_source::{PvcDataSource, RequestedVolume, ResolvedSource};
 use super::selected_node;
 use super::source_protection::SourceProtection;
-use super::storage_classes::{StorageClassCache, is_immediate};
+use super::storage_classes::{StorageClassCache, has_immediate_binding};
 use super::unfinished_volumes::{PvcState, UnfinishedVolumes};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
@@ -59,10 +59,10 @@ pub(super) fn start(
     };
     // With an old version of a PVC, two nodes could both create its volume.
     if context.driver.local_node().is_none() {
-        claims.fill_caches(watches);
+        claims.keep_caches_updated(watches);
     }
     let queue = WorkQueue::start(context, watches, Arc::new(claims));
-    unfinished.claims().into_iter().for_each(|claim| queue.add(claim));
+    unfinished.pvc_ids().into_iter().for_each(|claim| queue.add(claim));
 
     let (driver, unfinished, claims) =
         (Arc::clone(&context.driver), unfinished.clone(), queue.clone());
@@ -70,10 +70,10 @@ pub(super) fn start(
         if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
             let (id, is_deleted) =
                 (ObjectId::from_object(claim), matches!(event, Event::Delete(_)));
-            let state = PvcState::of(claim, is_deleted);
-            unfinished.observe(&id, state);
+            let state = PvcState::from_pvc(claim, is_deleted);
+            unfinished.record_pvc_state(&id, state);
             let is_needed = !is_deleted && needs_volume(claim, &driver);
-            if is_needed || !unfinished.has(&id) {
+            if is_needed || !unfinished.contains(&id) {
                 claims.on_watch_event(claim, is_needed);
             } else if is_deleted || state == PvcState::Bound {
                 claims.wake(&id);
@@ -108,7 +108,7 @@ pub(super) fn finish_orphans(
         unbound: WatchIndex::default(),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(claims));
-    unfinished.deleted_claims().into_iter().for_each(|id| queue.add(id));
+    unfinished.deleted_pvc_ids().into_iter().for_each(|id| queue.add(id));
 }
 
 struct PvcReconciler {
@@ -136,10 +136,11 @@ enum ProvisioningStep {
 }
 
 fn next_step(claim: &PersistentVolumeClaim, class: &StorageClass) -> ProvisioningStep {
-    if !is_immediate(class) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION) {
+    if !has_immediate_binding(class) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION)
+    {
         return ProvisioningStep::WaitForScheduler;
     }
-    match claim.spec.as_ref().map(PvcDataSource::of) {
+    match claim.spec.as_ref().map(PvcDataSource::from_pvc_spec) {
         Some(Ok(PvcDataSource::Populator(kind))) => ProvisioningStep::WaitForPopulator(kind),
         _ => ProvisioningStep::Create,
     }
@@ -158,8 +159,8 @@ impl Reconciler for PvcReconciler {
         let (start, cached) = (Instant::now(), self.cache.lock().take(&id.key));
         let (labels, result) = match self.unfinished.get(id) {
             Some(request) => (
-                labels(request.class.name_any(), Some(&request.spec)),
-                Box::pin(self.retry(request, attempts)).await,
+                metric_labels(request.class.name_any(), Some(&request.spec)),
+                Box::pin(self.retry_unfinished(request, attempts)).await,
             ),
             None => {
                 let (claim, is_cached) = match cached {
@@ -167,20 +168,20 @@ impl Reconciler for PvcReconciler {
                     _ => (Box::new(id.read_object(client).await?), false),
                 };
                 // Kubernetes may not have bound the PV yet. A false negative repeats CreateVolume.
-                let name = volume_name(&claim, config);
+                let name = generated_pv_name(&claim, config);
                 let may_exist =
                     !is_cached || !self.unbound.is_complete() || self.unbound.get(&name).is_some();
                 if !needs_volume(&claim, driver) {
                     return Ok(());
                 }
-                if may_exist && self.saved(&name).await?.is_some() {
+                if may_exist && self.read_pv(&name).await?.is_some() {
                     self.bypass_cache(id);
                     return Ok(());
                 }
                 // Users can name any class, and a label stays in the metrics.
-                let class = self.classes.get(&class_name(&claim)).await;
+                let class = self.classes.get(&storage_class_name(&claim)).await;
                 let name = class.as_deref().map(ResourceExt::name_any).unwrap_or_default();
-                let labels = labels(name, claim.spec.as_ref());
+                let labels = metric_labels(name, claim.spec.as_ref());
                 match class {
                     Ok(class) => (labels, Box::pin(self.provision(claim, class, attempts)).await),
                     Err(error) => (labels, Err(error)),
@@ -212,7 +213,10 @@ impl Reconciler for PvcReconciler {
 }
 
 /// StorageClass and kind of source, for metrics. `class` is empty if the StorageClass does not exist.
-fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static str, String); 2] {
+fn metric_labels(
+    class: String,
+    spec: Option<&PersistentVolumeClaimSpec>,
+) -> [(&'static str, String); 2] {
     let source = match spec.and_then(|spec| Some(spec.data_source.as_ref()?.kind.as_str())) {
         None => "",
         Some(kind @ ("PersistentVolumeClaim" | "VolumeSnapshot")) => kind,
@@ -222,7 +226,7 @@ fn labels(class: String, spec: Option<&PersistentVolumeClaimSpec>) -> [(&'static
 }
 
 impl PvcReconciler {
-    fn fill_caches(&self, watches: &mut SharedWatches) {
+    fn keep_caches_updated(&self, watches: &mut SharedWatches) {
         let (cache, driver) = (Arc::clone(&self.cache), Arc::clone(&self.context.driver));
         watches.pvc_listeners.push(Box::new(move |event| {
             cache.lock().update(event, |claim| needs_volume(claim, &driver));
@@ -272,14 +276,14 @@ impl PvcReconciler {
                     "create",
                     &(class.uid(), claim.annotations().get(SELECTED_NODE_ANNOTATION)),
                 )?;
-                let request = Arc::new(self.collect(claim, class, attempts).await?);
-                self.create(&request).await
+                let request = Arc::new(self.build_request(claim, class, attempts).await?);
+                self.create_volume(&request).await
             }
         }
     }
 
     /// Reads the other objects that a volume is made from.
-    async fn collect(
+    async fn build_request(
         &self,
         mut claim: Box<PersistentVolumeClaim>,
         class: Arc<StorageClass>,
@@ -294,8 +298,8 @@ impl PvcReconciler {
             None => class,
         };
         let request = ProvisioningRequest::new(*claim, class, config)?;
-        let places = self.places(&request, attempts).await?.map(Arc::new);
-        let attributes = match request.attributes_class() {
+        let places = self.choose_topology(&request, attempts).await?.map(Arc::new);
+        let attributes = match request.attributes_class_name() {
             Some(class) => {
                 attributes_class::read_attributes_class_parameters(client, driver, class).await?
             }
@@ -305,20 +309,20 @@ impl PvcReconciler {
             driver,
             namespace: request.claim.namespace.as_deref().unwrap_or_default(),
             size: requested_bytes(&request.spec)?,
-            mode: request.mode(),
+            mode: request.volume_mode(),
             may_convert: !config.prevent_volume_mode_conversion,
         };
-        let source = match PvcDataSource::of(&request.spec)? {
-            PvcDataSource::Copy(kind, name) => {
-                Some(Box::pin(ResolvedSource::find(client, kind, &name, target)).await?)
+        let source = match PvcDataSource::from_pvc_spec(&request.spec)? {
+            PvcDataSource::CloneOrRestore(kind, name) => {
+                Some(Box::pin(ResolvedSource::resolve(client, kind, &name, target)).await?)
             }
-            PvcDataSource::Nothing | PvcDataSource::Populator(_) => None,
+            PvcDataSource::Empty | PvcDataSource::Populator(_) => None,
         };
         Ok(ProvisioningRequest { places, attributes, source, ..request })
     }
 
     /// Where a volume may be. A PVC whose node will never have a topology goes back to the scheduler.
-    async fn places(
+    async fn choose_topology(
         &self,
         request: &ProvisioningRequest,
         attempts: &RetryState,
@@ -337,14 +341,17 @@ impl PvcReconciler {
         let places = self.locations.choose_requirements(client, driver, wanted).await;
         if let (Err(ReconcileError::Failed(_)), Some(node)) = (&places, &request.node)
             && let Some(reason) =
-                selected_node::problem(&self.context, node, attempts.step_age()).await?
+                selected_node::why_node_is_unusable(&self.context, node, attempts.step_age())
+                    .await?
         {
-            return Err(selected_node::reschedule(client, &request.id(), node, reason).await);
+            return Err(
+                selected_node::reschedule_pvc(client, &request.pvc_id(), node, reason).await
+            );
         }
         places
     }
 
-    async fn saved(&self, volume: &str) -> Result<Option<Box<PersistentVolume>>, ReconcileError> {
+    async fn read_pv(&self, volume: &str) -> Result<Option<Box<PersistentVolume>>, ReconcileError> {
         Ok(Api::all(self.context.client.clone()).get_opt(volume).await?.map(Box::new))
     }
 }

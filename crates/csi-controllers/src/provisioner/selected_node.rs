@@ -15,12 +15,12 @@ use crate::api::well_known_names::{BIND_COMPLETED_ANNOTATION, SELECTED_NODE_ANNO
 use crate::runtime::context::ControllerContext;
 
 /// On a PVC that no node takes: the one node that tells the user so.
-pub(super) const REPORTER: &str = "csi-identity/unplaced-reporter";
+pub(super) const REPORTER_ANNOTATION: &str = "csi-identity/unplaced-reporter";
 /// How long a driver may take to start on a new node.
-pub(super) const REGISTRATION_TIME: Duration = Duration::from_secs(3 * 60);
+pub(super) const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(3 * 60);
 
 /// Why a PVC that has `waited` for a node will not get its volume there.
-pub(super) async fn problem(
+pub(super) async fn why_node_is_unusable(
     context: &ControllerContext,
     node: &str,
     waited: Duration,
@@ -32,7 +32,7 @@ pub(super) async fn problem(
     Ok(match Api::<CSINode>::all(client.clone()).get_opt(node).await? {
         None => Some(format!("node {node} has no CSINode")),
         Some(drivers)
-            if driver.csi_node_entry(&drivers).is_none() && waited >= REGISTRATION_TIME =>
+            if driver.csi_node_entry(&drivers).is_none() && waited >= REGISTRATION_GRACE_PERIOD =>
         {
             Some(format!("the driver is not registered on node {node}"))
         }
@@ -41,7 +41,7 @@ pub(super) async fn problem(
 }
 
 /// Changes the selected node of a PVC, if it still is `from`. Returns whether it was.
-pub(super) async fn select(
+pub(super) async fn change_selected_node(
     client: &Client,
     claim: &ObjectId,
     from: Option<&str>,
@@ -50,7 +50,7 @@ pub(super) async fn select(
     update_metadata::<PersistentVolumeClaim>(client, claim, |claim| {
         let annotations = claim.annotations.get_or_insert_default();
         let old = annotations.remove(SELECTED_NODE_ANNOTATION);
-        annotations.remove(REPORTER);
+        annotations.remove(REPORTER_ANNOTATION);
         annotations.extend(to.map(|node| (SELECTED_NODE_ANNOTATION.to_owned(), node.to_owned())));
         old.as_deref() == from && !annotations.contains_key(BIND_COMPLETED_ANNOTATION)
     })
@@ -58,13 +58,13 @@ pub(super) async fn select(
 }
 
 /// Lets the scheduler choose another node. Returns the error for the user.
-pub(super) async fn reschedule(
+pub(super) async fn reschedule_pvc(
     client: &Client,
     claim: &ObjectId,
     node: &str,
     reason: String,
 ) -> ReconcileError {
-    match select(client, claim, Some(node), None).await {
+    match change_selected_node(client, claim, Some(node), None).await {
         Ok(true) => format!("{reason} (asking the scheduler for another node)").into(),
         Ok(false) => reason.into(),
         Err(error) => {

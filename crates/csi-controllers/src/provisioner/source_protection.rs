@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use super::create_request::{ProvisioningRequest, is_pending};
-use super::data_source::{PvcDataSource, SourceKind, content_of};
+use super::data_source::{PvcDataSource, SourceKind, read_snapshot_content};
 use super::unfinished_volumes::UnfinishedVolumes;
 use crate::api::error::ReconcileError;
 use crate::api::metadata::{change_finalizer, update_metadata};
@@ -35,7 +35,7 @@ use crate::volumes::ownership::ObjectOwner;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
 /// Until it is looked at again whether PVCs wait for a copy.
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const CLONE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct SourceProtection {
     context: ControllerContext,
@@ -60,14 +60,14 @@ pub(super) fn start(
         if driver.local_node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
     watches.pvc_listeners.push(Box::new(move |event| {
         if let Event::Apply(claim) | Event::InitApply(claim) = event
-            && is_held(claim, &driver)
+            && is_blocked_by_clone_finalizer(claim, &driver)
         {
             queue.add(ObjectId::from_object(claim));
         }
         if let Event::Apply(clone) | Event::Delete(clone) = event
             && (!is_pending(clone) || matches!(event, Event::Delete(_)))
-            && let Some(Ok(PvcDataSource::Copy(SourceKind::Pvc, name))) =
-                clone.spec.as_ref().map(PvcDataSource::of)
+            && let Some(Ok(PvcDataSource::CloneOrRestore(SourceKind::Pvc, name))) =
+                clone.spec.as_ref().map(PvcDataSource::from_pvc_spec)
         {
             queue.wake(&ObjectId {
                 key: ObjectKey { name, ..ObjectKey::from_object(clone) },
@@ -81,7 +81,7 @@ pub(super) fn start(
         let protection = Arc::clone(&protection);
         watches.spawn(async move {
             loop {
-                match protection.sweep().await {
+                match protection.sweep_snapshots().await {
                     // The cluster has no CRDs of snapshots.
                     Ok(()) | Err(ReconcileError::ObjectDeleted | ReconcileError::MissingApi(_)) => {
                     }
@@ -96,14 +96,14 @@ pub(super) fn start(
 }
 
 /// Whether the finalizer keeps a PVC of this driver from being deleted.
-fn is_held(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
+fn is_blocked_by_clone_finalizer(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     claim.metadata.deletion_timestamp.is_some()
         && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
-        && is_watched(claim, driver)
+        && cleans_up_finalizer_of(claim, driver)
 }
 
 /// Whether this process removes a finalizer that is still there when the PVC is deleted.
-fn is_watched(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
+fn cleans_up_finalizer_of(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     matches!(
         driver.owner_of_pvc(claim),
         None | Some(ObjectOwner::ThisProcess | ObjectOwner::UnspecifiedNode)
@@ -127,7 +127,7 @@ impl Reconciler for SourceProtection {
             "CloningProtection",
             "Waiting until its clones are created",
         );
-        Err(attempts.requeue_after(POLL_INTERVAL))
+        Err(attempts.requeue_after(CLONE_POLL_INTERVAL))
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
@@ -149,50 +149,53 @@ impl SourceProtection {
     }
 
     /// Records a request as unfinished, and protects its source. Must succeed before the call.
-    pub(super) async fn begin(
+    pub(super) async fn begin_request(
         &self,
         request: &Arc<ProvisioningRequest>,
     ) -> Result<(), ReconcileError> {
         let Some(source) = request.source.as_ref().filter(|it| it.is_here) else {
-            return Ok(self.unfinished.add(Arc::clone(request)).await?);
+            return Ok(self.unfinished.save(Arc::clone(request)).await?);
         };
-        let is_first = !self.unfinished.has(&request.id());
-        self.unfinished.add(Arc::clone(request)).await?;
-        let lock = self.lock(&source.key).await;
-        let result = self.set(source.kind, &source.id(), true).await;
+        let is_first = !self.unfinished.contains(&request.pvc_id());
+        self.unfinished.save(Arc::clone(request)).await?;
+        let lock = self.lock_source(&source.key).await;
+        let result = self.set_finalizer_as_leader(source.kind, &source.id(), true).await;
         drop(lock);
         if result.is_err() && is_first {
-            self.abandon(request).await?;
+            self.abandon_request(request).await?;
         }
         result
     }
 
     /// Forgets a request whose PVC has its volume.
-    pub(super) async fn finish(&self, request: &ProvisioningRequest) -> Result<(), ReconcileError> {
-        self.end(request, true).await
-    }
-
-    /// Forgets a request that has surely left no volume.
-    pub(super) async fn abandon(
+    pub(super) async fn finish_request(
         &self,
         request: &ProvisioningRequest,
     ) -> Result<(), ReconcileError> {
-        self.end(request, false).await
+        self.end_request(request, true).await
+    }
+
+    /// Forgets a request that has surely left no volume.
+    pub(super) async fn abandon_request(
+        &self,
+        request: &ProvisioningRequest,
+    ) -> Result<(), ReconcileError> {
+        self.end_request(request, false).await
     }
 
     /// Keeps a request, but no longer its source.
-    pub(super) async fn unprotect(
+    pub(super) async fn unprotect_source(
         &self,
         mut request: ProvisioningRequest,
     ) -> Result<(), ReconcileError> {
         let Some(source) = request.source.clone() else { return Ok(()) };
         request.source.iter_mut().for_each(|it| it.is_here = false);
-        self.unfinished.add(Arc::new(request)).await?;
+        self.unfinished.save(Arc::new(request)).await?;
         self.release_if_unused(source.kind, &source.id()).await.map(drop)
     }
 
     /// Also frees the source, unless another copy needs it.
-    async fn end(
+    async fn end_request(
         &self,
         request: &ProvisioningRequest,
         has_volume: bool,
@@ -200,17 +203,18 @@ impl SourceProtection {
         // Held to the end. Otherwise two copies that end together would each leave it to the other.
         let _lock;
         if let Some(source) = request.source.as_ref().filter(|it| it.is_here) {
-            _lock = self.lock(&source.key).await;
+            _lock = self.lock_source(&source.key).await;
             let mut is_needed =
-                self.unfinished.is_copied(|claim, it| it == source && *claim != request.id());
+                self.unfinished.any_source(|claim, it| it == source && *claim != request.pvc_id());
             if !is_needed && source.kind == SourceKind::Pvc {
                 // A clone that waits for its next attempt needs it too.
-                let (clones, is_watched) = self.copies(SourceKind::Pvc, &source.key).await?;
+                let (clones, is_watched) =
+                    self.list_source_users(SourceKind::Pvc, &source.key).await?;
                 is_needed =
-                    is_watched && clones.iter().any(|it| !has_volume || *it != request.id());
+                    is_watched && clones.iter().any(|it| !has_volume || *it != request.pvc_id());
             }
             if !is_needed {
-                self.set(source.kind, &source.id(), false).await?;
+                self.set_finalizer_as_leader(source.kind, &source.id(), false).await?;
             }
         }
         Ok(self
@@ -220,7 +224,7 @@ impl SourceProtection {
     }
 
     /// Frees the VolumeSnapshots that no restore needs.
-    async fn sweep(&self) -> Result<(), ReconcileError> {
+    async fn sweep_snapshots(&self) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, events, .. } = &self.context;
         let mut held = Vec::new();
         let snapshots = Api::<VolumeSnapshot>::all(client.clone());
@@ -233,7 +237,7 @@ impl SourceProtection {
         for snapshot in held {
             // The content goes first. Without it, there is nothing left to protect.
             let (id, content) =
-                (ObjectId::from_object(&snapshot), content_of(client, &snapshot).await?);
+                (ObjectId::from_object(&snapshot), read_snapshot_content(client, &snapshot).await?);
             if content.is_none_or(|it| {
                 driver.owner_of_snapshot_content(&it.spec.driver, &it) == ObjectOwner::ThisProcess
             }) && let Err(error) = self.release_if_unused(SourceKind::Snapshot, &id).await
@@ -254,30 +258,31 @@ impl SourceProtection {
         kind: SourceKind,
         source: &ObjectId,
     ) -> Result<bool, ReconcileError> {
-        let _lock = self.lock(&source.key).await;
+        let _lock = self.lock_source(&source.key).await;
         let is_needed = self
             .unfinished
-            .is_copied(|_, it| it.is_here && it.kind == kind && it.key == source.key)
-            || !self.copies(kind, &source.key).await?.0.is_empty();
+            .any_source(|_, it| it.is_here && it.kind == kind && it.key == source.key)
+            || !self.list_source_users(kind, &source.key).await?.0.is_empty();
         if !is_needed {
-            self.write(kind, source, false).await?;
+            self.write_finalizer(kind, source, false).await?;
         }
         Ok(!is_needed)
     }
 
     /// The PVCs that wait for a copy, and whether a PVC with the name of the source [`is_watched`].
-    async fn copies(
+    async fn list_source_users(
         &self,
         kind: SourceKind,
         source: &ObjectKey,
     ) -> Result<(Vec<ObjectId>, bool), ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
         let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);
-        let copy = Some(Ok(PvcDataSource::Copy(kind, source.name.clone())));
+        let copy = Some(Ok(PvcDataSource::CloneOrRestore(kind, source.name.clone())));
         let (mut copies, mut is_source_watched) = (Vec::new(), false);
         pagination::for_each_object(&claims, ListParams::default(), |claim| {
-            is_source_watched |= claim.name_any() == source.name && is_watched(&claim, driver);
-            if is_pending(&claim) && claim.spec.as_ref().map(PvcDataSource::of) == copy {
+            is_source_watched |=
+                claim.name_any() == source.name && cleans_up_finalizer_of(&claim, driver);
+            if is_pending(&claim) && claim.spec.as_ref().map(PvcDataSource::from_pvc_spec) == copy {
                 copies.push(ObjectId::from_object(&claim));
             }
         })
@@ -286,7 +291,7 @@ impl SourceProtection {
     }
 
     /// Older charts for external-provisioner may not change VolumeSnapshots. Restores work anyway.
-    async fn set(
+    async fn set_finalizer_as_leader(
         &self,
         kind: SourceKind,
         source: &ObjectId,
@@ -295,7 +300,7 @@ impl SourceProtection {
         if !self.is_leader {
             return Ok(());
         }
-        match self.write(kind, source, is_needed).await {
+        match self.write_finalizer(kind, source, is_needed).await {
             Err(error @ ReconcileError::Forbidden(_)) if kind == SourceKind::Snapshot => {
                 self.warn_once(&error);
             }
@@ -304,7 +309,7 @@ impl SourceProtection {
         Ok(())
     }
 
-    async fn write(
+    async fn write_finalizer(
         &self,
         kind: SourceKind,
         source: &ObjectId,
@@ -328,7 +333,7 @@ impl SourceProtection {
         self.refused.call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
     }
 
-    async fn lock(&self, source: &ObjectKey) -> MutexGuard<'_, ()> {
+    async fn lock_source(&self, source: &ObjectKey) -> MutexGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
         self.locks[hash as usize % self.locks.len()].lock().await
     }

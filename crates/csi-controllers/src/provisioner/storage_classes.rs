@@ -58,12 +58,12 @@ impl StorageClassCache {
     }
 
     /// Whether the watch shows a class as ours. None before it has shown all.
-    pub(super) fn has(&self, name: &str) -> Option<bool> {
+    pub(super) fn is_own_class(&self, name: &str) -> Option<bool> {
         let is_ours = self.known.any_value(|class| class.metadata.name.as_deref() == Some(name));
         (is_ours || self.known.is_complete()).then_some(is_ours)
     }
 
-    pub(super) async fn all(&self) -> Result<Vec<StorageClass>, ReconcileError> {
+    pub(super) async fn list(&self) -> Result<Vec<StorageClass>, ReconcileError> {
         if self.known.is_complete() {
             return Ok(self.known.values().into_iter().map(Arc::unwrap_or_clone).collect());
         }
@@ -73,6 +73,6 @@ impl StorageClassCache {
 }
 
 /// Whether volumes are created before there is a pod, and so before the scheduler looks.
-pub(super) fn is_immediate(class: &StorageClass) -> bool {
+pub(super) fn has_immediate_binding(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer")
 }

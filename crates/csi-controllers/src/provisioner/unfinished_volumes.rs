@@ -16,7 +16,7 @@ use super::data_source::ResolvedSource;
 use crate::api::object_id::ObjectId;
 
 /// File name extension while it is being written.
-const NEW: &str = "new";
+const TEMPORARY_EXTENSION: &str = "new";
 /// The parameters and mount options of a StorageClass can contain passwords.
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
@@ -44,7 +44,7 @@ pub(super) enum PvcState {
 }
 
 impl PvcState {
-    pub(super) fn of(claim: &PersistentVolumeClaim, is_gone: bool) -> Self {
+    pub(super) fn from_pvc(claim: &PersistentVolumeClaim, is_gone: bool) -> Self {
         if is_bound(claim) {
             Self::Bound
         } else if is_gone || claim.metadata.deletion_timestamp.is_some() {
@@ -64,7 +64,7 @@ impl UnfinishedVolumes {
         make_private(&dir, DIRECTORY_MODE);
         for file in fs::read_dir(&dir)? {
             let path = file?.path();
-            if path.extension().is_some_and(|it| it == NEW) {
+            if path.extension().is_some_and(|it| it == TEMPORARY_EXTENSION) {
                 // It was not written to the end, so the call had not begun.
                 fs::remove_file(path)?;
                 continue;
@@ -74,7 +74,9 @@ impl UnfinishedVolumes {
                 Ok(Arc::new(serde_json::from_slice::<ProvisioningRequest>(&text)?))
             });
             match request {
-                Ok(request) => drop(requests.insert(request.id(), (request, PvcState::Unknown))),
+                Ok(request) => {
+                    drop(requests.insert(request.pvc_id(), (request, PvcState::Unknown)))
+                }
                 Err(error) => {
                     let file = path.display();
                     tracing::warn!(%file, "cannot read which volume was being created: {error}");
@@ -84,7 +86,7 @@ impl UnfinishedVolumes {
         Ok(Self { dir: Some(dir), requests: Arc::new(Mutex::new(requests)) })
     }
 
-    pub(super) fn claims(&self) -> Vec<ObjectId> {
+    pub(super) fn pvc_ids(&self) -> Vec<ObjectId> {
         self.requests.lock().keys().cloned().collect()
     }
 
@@ -92,40 +94,40 @@ impl UnfinishedVolumes {
         self.requests.lock().get(claim).map(|(request, _)| ProvisioningRequest::clone(request))
     }
 
-    pub(super) fn has(&self, claim: &ObjectId) -> bool {
+    pub(super) fn contains(&self, claim: &ObjectId) -> bool {
         self.requests.lock().contains_key(claim)
     }
 
-    pub(super) fn state(&self, claim: &ObjectId) -> PvcState {
+    pub(super) fn pvc_state(&self, claim: &ObjectId) -> PvcState {
         self.requests.lock().get(claim).map_or(PvcState::Unknown, |(_, state)| *state)
     }
 
     /// Records the state of a PVC, unless a later state is known.
-    pub(super) fn observe(&self, claim: &ObjectId, new: PvcState) {
+    pub(super) fn record_pvc_state(&self, claim: &ObjectId, new: PvcState) {
         if let Some((_, state)) = self.requests.lock().get_mut(claim) {
             *state = new.max(*state);
         }
     }
 
-    pub(super) fn deleted_claims(&self) -> Vec<ObjectId> {
-        let mut claims = self.claims();
-        claims.retain(|claim| self.state(claim) == PvcState::Deleted);
+    pub(super) fn deleted_pvc_ids(&self) -> Vec<ObjectId> {
+        let mut claims = self.pvc_ids();
+        claims.retain(|claim| self.pvc_state(claim) == PvcState::Deleted);
         claims
     }
 
     /// Whether the volume of some PVC is being copied from some source.
-    pub(super) fn is_copied(&self, matches: impl Fn(&ObjectId, &ResolvedSource) -> bool) -> bool {
+    pub(super) fn any_source(&self, matches: impl Fn(&ObjectId, &ResolvedSource) -> bool) -> bool {
         self.requests.lock().iter().any(|(claim, (request, _))| {
             request.source.as_ref().is_some_and(|source| matches(claim, source))
         })
     }
 
     /// Must have returned before the driver is called, and again before the PV is written.
-    pub(super) async fn add(&self, request: Arc<ProvisioningRequest>) -> Result<(), String> {
+    pub(super) async fn save(&self, request: Arc<ProvisioningRequest>) -> Result<(), String> {
         if let Some(dir) = self.dir.clone() {
-            let (path, text) = (dir.join(file_name(&request)), serde_json::to_vec(&*request));
+            let (path, text) = (dir.join(state_file_name(&request)), serde_json::to_vec(&*request));
             let write = move || {
-                let new = path.with_extension(NEW);
+                let new = path.with_extension(TEMPORARY_EXTENSION);
                 let mut options = File::options();
                 options.write(true).create(true).truncate(true).mode(FILE_MODE);
                 let mut file = options.open(&new)?;
@@ -137,7 +139,7 @@ impl UnfinishedVolumes {
             let written = spawn_blocking(write).await.unwrap_or_else(|panic| Err(panic.into()));
             written.map_err(|error| format!("cannot write to the state directory: {error}"))?;
         }
-        let id = request.id();
+        let id = request.pvc_id();
         let mut requests = self.requests.lock();
         let state = requests.get(&id).map_or(PvcState::Pending, |(_, state)| *state);
         requests.insert(id, (request, state));
@@ -146,15 +148,15 @@ impl UnfinishedVolumes {
 
     /// The result is certain: the volume is saved in the API server, or was not created.
     pub(super) fn remove(&self, request: &ProvisioningRequest) -> io::Result<()> {
-        self.requests.lock().remove(&request.id());
+        self.requests.lock().remove(&request.pvc_id());
         match &self.dir {
-            Some(dir) => fs::remove_file(dir.join(file_name(request))),
+            Some(dir) => fs::remove_file(dir.join(state_file_name(request))),
             None => Ok(()),
         }
     }
 
     /// This replica will not see what happens to the pending PVCs.
-    pub(super) fn stop_watching(&self) {
+    pub(super) fn on_handover(&self) {
         for (request, state) in self.requests.lock().values_mut() {
             if *state == PvcState::Pending {
                 *state = PvcState::Unknown;
@@ -176,7 +178,7 @@ impl UnfinishedVolumes {
 fn log_unknown_outcome(request: &ProvisioningRequest) {
     tracing::warn!(
         volume = request.name,
-        claim = %request.id().key,
+        claim = %request.pvc_id().key,
         "possible leak: the outcome of CreateVolume is unknown; if no PV gets this name, look for \
          the volume in the storage system"
     );
@@ -192,6 +194,6 @@ fn make_private(path: &Path, mode: u32) {
     }
 }
 
-fn file_name(request: &ProvisioningRequest) -> String {
+fn state_file_name(request: &ProvisioningRequest) -> String {
     format!("{}.json", request.name)
 }

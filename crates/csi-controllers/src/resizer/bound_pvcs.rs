@@ -20,7 +20,7 @@ use crate::volumes::ownership::ObjectOwner;
 /// Adds the claims to a queue that need work, and whose volume may be ours.
 ///
 /// Only the volume says whose it is: a claim that was moved to another one keeps its annotations.
-pub(super) fn watch(
+pub(super) fn watch_pvcs(
     context: &ControllerContext,
     watches: &mut SharedWatches,
     queue: &WorkQueue,
@@ -36,7 +36,7 @@ pub(super) fn watch(
             });
             // The claim may have come first.
             if let (true, Event::Apply(volume)) = (is_new, event) {
-                bound_claim(volume).into_iter().for_each(|claim| queue.add(claim));
+                bound_pvc_id(volume).into_iter().for_each(|claim| queue.add(claim));
             }
         }));
     }
@@ -45,7 +45,7 @@ pub(super) fn watch(
         Event::Apply(claim) | Event::InitApply(claim) => {
             let may_be_ours = driver.local_node().is_none()
                 || driver.owner_of_pvc(claim) == Some(ObjectOwner::ThisProcess)
-                || own.get(volume_name(claim)).is_some();
+                || own.get(pv_name(claim)).is_some();
             queue.on_watch_event(claim, may_be_ours && needs_work(claim));
         }
         Event::Delete(claim) => queue.add_or_cancel(ObjectId::from_object(claim), false),
@@ -53,32 +53,31 @@ pub(super) fn watch(
     }));
 }
 
-fn bound_claim(volume: &PersistentVolume) -> Option<ObjectId> {
+fn bound_pvc_id(volume: &PersistentVolume) -> Option<ObjectId> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     (volume.status.as_ref()?.phase.as_deref() == Some("Bound")).then(|| claim.into())
 }
 
-fn volume_name(claim: &PersistentVolumeClaim) -> &str {
+fn pv_name(claim: &PersistentVolumeClaim) -> &str {
     claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
 }
 
 /// The volume of a claim, if it is ours.
-pub(super) async fn find_volume(
+pub(super) async fn read_managed_pv(
     context: &ControllerContext,
     claim: &PersistentVolumeClaim,
 ) -> Result<Option<PersistentVolume>, ReconcileError> {
-    if volume_name(claim).is_empty() {
+    if pv_name(claim).is_empty() {
         return Ok(None);
     }
-    let volume =
-        Api::<PersistentVolume>::all(context.client.clone()).get(volume_name(claim)).await?;
+    let volume = Api::<PersistentVolume>::all(context.client.clone()).get(pv_name(claim)).await?;
     let bound_to = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let is_ours = context.driver.owner_of_pv(&volume) == ObjectOwner::ThisProcess
         && bound_to.is_some_and(|it| it.uid == claim.metadata.uid);
     Ok(is_ours.then_some(volume))
 }
 
-pub(super) async fn patch_volume(
+pub(super) async fn patch_pv(
     client: &Client,
     volume: &PersistentVolume,
     mut patch: Value,
@@ -90,7 +89,7 @@ pub(super) async fn patch_volume(
 }
 
 /// Merges a patch into the status of a claim.
-pub(super) async fn patch_status(
+pub(super) async fn patch_pvc_status(
     client: &Client,
     claim: &PersistentVolumeClaim,
     patch: Value,
@@ -102,15 +101,15 @@ pub(super) async fn patch_status(
 
 /// Saves what the driver has answered, also if the claim has changed during the call. Otherwise the
 /// call would count as still running, and be repeated although the user wants something else by now.
-pub(super) async fn save_result(
+pub(super) async fn save_call_result(
     client: &Client,
     claim: &PersistentVolumeClaim,
     patch: impl Fn(&PersistentVolumeClaim) -> Value,
 ) -> Result<(), ReconcileError> {
-    let mut result = patch_status(client, claim, patch(claim)).await;
+    let mut result = patch_pvc_status(client, claim, patch(claim)).await;
     while let Err(ReconcileError::Conflict) = result {
         let claim = ObjectId::from_object(claim).read_object(client).await?;
-        result = patch_status(client, &claim, patch(&claim)).await;
+        result = patch_pvc_status(client, &claim, patch(&claim)).await;
     }
     result.map(drop)
 }

@@ -16,10 +16,11 @@ use tokio::sync::Mutex;
 use tonic::Code;
 
 use self::pvc_status::{
-    ExpansionProgress, OLD_SIZE, actual, capacity, has_expanded, is_finished, is_refused_by_node,
-    is_used_by, next_size, patch,
+    ExpansionProgress, PRE_RESIZE_CAPACITY_ANNOTATION, actual_size, expansion_patch,
+    has_reached_pv_capacity, is_refused_by_node, is_used_by_pod, needs_no_expansion,
+    next_target_size, pv_capacity,
 };
-use super::bound_pvcs::{self, find_volume, patch_status, patch_volume, save_result};
+use super::bound_pvcs::{self, patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
@@ -39,7 +40,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
         refused: Once::new(),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(expansion));
-    bound_pvcs::watch(context, watches, &queue, |claim| !is_finished(claim));
+    bound_pvcs::watch_pvcs(context, watches, &queue, |claim| !needs_no_expansion(claim));
     if context.driver.local_node().is_some() {
         // There may be more space now.
         watches.pv_listeners.push(Box::new(move |_| queue.wake_all()));
@@ -71,17 +72,23 @@ impl Reconciler for ExpansionReconciler {
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, driver_watch, config, .. } = &self.context;
         let claim = &id.read_object(client).await?;
-        if is_finished(claim) {
+        if needs_no_expansion(claim) {
             return Ok(());
         }
-        let Some(volume) = &find_volume(&self.context, claim).await? else { return Ok(()) };
-        if volume.annotations().contains_key(OLD_SIZE) && has_expanded(claim, volume) {
-            patch_volume(client, volume, json!({"metadata": {"annotations": {OLD_SIZE: null}}}))
-                .await?;
-            self.has_grown(volume, capacity(volume).unwrap_or(&Quantity::default()));
+        let Some(volume) = &read_managed_pv(&self.context, claim).await? else { return Ok(()) };
+        if volume.annotations().contains_key(PRE_RESIZE_CAPACITY_ANNOTATION)
+            && has_reached_pv_capacity(claim, volume)
+        {
+            patch_pv(
+                client,
+                volume,
+                json!({"metadata": {"annotations": {PRE_RESIZE_CAPACITY_ANNOTATION: null}}}),
+            )
+            .await?;
+            self.on_volume_expanded(volume, pv_capacity(volume).unwrap_or(&Quantity::default()));
         }
         let expands_itself = driver.has_capability(ControllerCapability::ExpandVolume);
-        let Some(size) = next_size(claim, volume, expands_itself) else { return Ok(()) };
+        let Some(size) = next_target_size(claim, volume, expands_itself) else { return Ok(()) };
         // This fails for the kinds of in-tree volumes that need the original.
         csi_conversion::csi_source(volume)?;
         // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
@@ -91,21 +98,23 @@ impl Reconciler for ExpansionReconciler {
             attempts.begin_step("expand", &(&id.uid, &size.0, delay))?;
             attempts.require_step_age(delay.unwrap_or_default())?;
             driver_watch.check_ready()?;
-            return self.call_driver(job, attempts).await;
+            return self.expand_in_driver(job, attempts).await;
         }
 
         driver_watch.check_ready()?;
         let _promise = self.promise.lock().await;
         // Asking is cheap, so a claim that waits for space grows as soon as there is some.
-        let obstacle = free_space::find_obstacle(&self.context, claim, volume, size).await?;
+        let obstacle =
+            free_space::why_volume_cannot_grow(&self.context, claim, volume, size).await?;
         attempts.begin_step("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
         attempts.require_step_age(delay.unwrap_or_default())?;
         if let Some(reason) = obstacle {
-            self.save(job, ExpansionProgress::Infeasible(&reason)).await?;
+            self.save_progress(job, ExpansionProgress::Infeasible(&reason)).await?;
             attempts.delay_next_attempt(config.max_backoff);
             return Err(reason.into());
         }
-        self.finish(ExpansionTarget { claim: &self.begin(job).await?, ..job }, true).await
+        self.record_new_size(ExpansionTarget { claim: &self.record_start(job).await?, ..job }, true)
+            .await
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
@@ -115,7 +124,7 @@ impl Reconciler for ExpansionReconciler {
 }
 
 impl ExpansionReconciler {
-    async fn call_driver(
+    async fn expand_in_driver(
         &self,
         job: ExpansionTarget<'_>,
         attempts: &mut RetryState,
@@ -124,7 +133,7 @@ impl ExpansionReconciler {
         // The code can also mean a passing condition, so the driver is asked again from time to time.
         let refusal = attempts.recent_driver_error(config.max_backoff);
         if config.handle_volume_inuse_error && refusal == Some(Code::FailedPrecondition) {
-            self.check_unused(job.claim).await?;
+            self.check_pvc_unused(job.claim).await?;
         }
         let csi = csi_conversion::csi_source(job.volume)?;
         let required_bytes = quantity_to_bytes(job.size).unwrap_or_default();
@@ -136,7 +145,7 @@ impl ExpansionReconciler {
                 .await?,
         };
         let has_secret = !request.secrets.is_empty();
-        let job = ExpansionTarget { claim: &self.begin(job).await?, ..job };
+        let job = ExpansionTarget { claim: &self.record_start(job).await?, ..job };
         let error = match driver_client
             .call(driver_client.controller().controller_expand_volume(request))
             .await
@@ -148,7 +157,10 @@ impl ExpansionReconciler {
                 // Some drivers report 0.
                 let size = &bytes_to_quantity(answer.capacity_bytes.max(required_bytes));
                 return self
-                    .finish(ExpansionTarget { size, ..job }, answer.node_expansion_required)
+                    .record_new_size(
+                        ExpansionTarget { size, ..job },
+                        answer.node_expansion_required,
+                    )
                     .await;
             }
             Err(error) => error,
@@ -157,13 +169,13 @@ impl ExpansionReconciler {
             // The driver may still be busy with it.
             Some(code) if UNKNOWN_OUTCOME_CODES.contains(&code) => {}
             Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound) => {
-                self.save(job, ExpansionProgress::Infeasible(&error.to_string())).await?;
+                self.save_progress(job, ExpansionProgress::Infeasible(&error.to_string())).await?;
                 // Some drivers return INVALID_ARGUMENT for a wrong key, which may be corrected soon.
                 if !has_secret || error.grpc_code() != Some(Code::InvalidArgument) {
                     attempts.delay_next_attempt(config.max_backoff);
                 }
             }
-            _ => self.save(job, ExpansionProgress::Failed(&error.to_string())).await?,
+            _ => self.save_progress(job, ExpansionProgress::Failed(&error.to_string())).await?,
         }
         Err(error)
     }
@@ -177,20 +189,20 @@ impl ExpansionReconciler {
         reported_bytes: i64,
     ) -> Result<(), ReconcileError> {
         let reported = bytes_to_quantity(reported_bytes);
-        if capacity(job.volume).and_then(quantity_to_bytes) > Some(reported_bytes) {
+        if pv_capacity(job.volume).and_then(quantity_to_bytes) > Some(reported_bytes) {
             let change = json!({"spec": {"capacity": {"storage": reported}}});
-            patch_volume(&self.context.client, job.volume, change).await?;
+            patch_pv(&self.context.client, job.volume, change).await?;
         }
         let reason = format!(
             "expected a volume of {}, but the driver reports {} after the expansion",
             job.size.0, reported.0
         );
-        self.save(job, ExpansionProgress::Failed(&reason)).await?;
+        self.save_progress(job, ExpansionProgress::Failed(&reason)).await?;
         Err(reason.into())
     }
 
     /// Fails while a pod uses a claim.
-    async fn check_unused(&self, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
+    async fn check_pvc_unused(&self, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
         // The code that reads a whole Pod would make the program much larger.
         let (client, namespace) =
             (self.context.client.clone(), claim.namespace().unwrap_or_default());
@@ -201,7 +213,7 @@ impl ExpansionReconciler {
         );
         let mut user = None;
         let listed = pagination::for_each_object(&pods, ListParams::default(), |pod| {
-            if is_used_by(claim, &pod) {
+            if is_used_by_pod(claim, &pod) {
                 user = pod.metadata.name;
             }
         });
@@ -221,21 +233,24 @@ impl ExpansionReconciler {
     }
 
     /// Fails if the claim has changed, and so may ask for another size.
-    async fn begin(
+    async fn record_start(
         &self,
         job: ExpansionTarget<'_>,
     ) -> Result<PersistentVolumeClaim, ReconcileError> {
         let ControllerContext { client, events, .. } = &self.context;
-        let claim =
-            patch_status(client, job.claim, patch(job.claim, job.size, ExpansionProgress::Begun))
-                .await?;
+        let claim = patch_pvc_status(
+            client,
+            job.claim,
+            expansion_patch(job.claim, job.size, ExpansionProgress::Begun),
+        )
+        .await?;
         let note = format!("Expanding volume {}", job.volume.name_any());
         events.emit_normal(claim.object_ref(&()), "Resizing", &note);
         Ok(claim)
     }
 
     /// Saves the new size.
-    async fn finish(
+    async fn record_new_size(
         &self,
         job: ExpansionTarget<'_>,
         needs_node: bool,
@@ -244,32 +259,41 @@ impl ExpansionReconciler {
         let ExpansionTarget { claim, volume, size } = job;
         let mut change = json!({"spec": {"capacity": {"storage": size}}});
         if needs_node && config.features.annotate_resize {
-            change["metadata"]["annotations"] = json!({OLD_SIZE: actual(claim)});
+            change["metadata"]["annotations"] =
+                json!({PRE_RESIZE_CAPACITY_ANNOTATION: actual_size(claim)});
         }
-        patch_volume(client, volume, change).await?;
+        patch_pv(client, volume, change).await?;
         if needs_node {
             // After a conflict, the kubelet may have done its part already.
-            patch_status(client, claim, patch(claim, size, ExpansionProgress::NodePending)).await?;
+            patch_pvc_status(
+                client,
+                claim,
+                expansion_patch(claim, size, ExpansionProgress::NodePending),
+            )
+            .await?;
             let note = "The kubelet has to expand the volume on the node";
             events.emit_normal(claim.object_ref(&()), "FileSystemResizeRequired", note);
         } else {
-            self.save(job, ExpansionProgress::Finished).await?;
+            self.save_progress(job, ExpansionProgress::Finished).await?;
             let note = format!("Expanded volume {} to {}", volume.name_any(), size.0);
             events.emit_normal(claim.object_ref(&()), "VolumeResizeSuccessful", &note);
-            self.has_grown(volume, size);
+            self.on_volume_expanded(volume, size);
         }
         Ok(())
     }
 
-    async fn save(
+    async fn save_progress(
         &self,
         job: ExpansionTarget<'_>,
         progress: ExpansionProgress<'_>,
     ) -> Result<(), ReconcileError> {
-        save_result(&self.context.client, job.claim, |claim| patch(claim, job.size, progress)).await
+        save_call_result(&self.context.client, job.claim, |claim| {
+            expansion_patch(claim, job.size, progress)
+        })
+        .await
     }
 
-    fn has_grown(&self, volume: &PersistentVolume, size: &Quantity) {
+    fn on_volume_expanded(&self, volume: &PersistentVolume, size: &Quantity) {
         tracing::info!(volume = volume.name_any(), size = size.0, "volume expanded");
         self.context.capacity_changes.add(CapacityChange::from_pv(volume));
     }

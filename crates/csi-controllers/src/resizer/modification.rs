@@ -10,8 +10,8 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use self::pvc_status::{ModificationProgress, ModificationStep, next_step, patch};
-use super::bound_pvcs::{self, find_volume, patch_status, patch_volume, save_result};
+use self::pvc_status::{ModificationProgress, ModificationStep, modification_patch, next_step};
+use super::bound_pvcs::{self, patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::well_known_names::MODIFY_SECRET_ANNOTATIONS;
@@ -27,7 +27,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
         watches,
         Arc::new(ModificationReconciler { context: context.clone() }),
     );
-    bound_pvcs::watch(context, watches, &queue, |claim| {
+    bound_pvcs::watch_pvcs(context, watches, &queue, |claim| {
         next_step(claim) != ModificationStep::Nothing
     });
 }
@@ -50,7 +50,7 @@ impl Reconciler for ModificationReconciler {
         if step == ModificationStep::Nothing {
             return Ok(());
         }
-        let Some(volume) = find_volume(&self.context, &claim).await? else { return Ok(()) };
+        let Some(volume) = read_managed_pv(&self.context, &claim).await? else { return Ok(()) };
         if !config.features.attributes_classes {
             return Err("the feature gate VolumeAttributesClass of the resizer is off".into());
         }
@@ -60,9 +60,14 @@ impl Reconciler for ModificationReconciler {
             }
             attempts.begin_step("modify", &(&id.uid, class))?;
             driver_watch.check_ready()?;
-            return self.change(&claim, &volume, class, attempts).await;
+            return self.modify_volume(&claim, &volume, class, attempts).await;
         }
-        patch_status(client, &claim, patch(&claim, "", ModificationProgress::Cancelled)).await?;
+        patch_pvc_status(
+            client,
+            &claim,
+            modification_patch(&claim, "", ModificationProgress::Cancelled),
+        )
+        .await?;
         events.emit_normal(
             claim.object_ref(&()),
             "VolumeModifyCancelled",
@@ -78,7 +83,7 @@ impl Reconciler for ModificationReconciler {
 }
 
 impl ModificationReconciler {
-    async fn change(
+    async fn modify_volume(
         &self,
         claim: &PersistentVolumeClaim,
         volume: &PersistentVolume,
@@ -90,7 +95,12 @@ impl ModificationReconciler {
         let parameters =
             attributes_class::read_attributes_class_parameters(client, driver, class).await;
         if let Err(ReconcileError::Failed(_) | ReconcileError::MissingApi(_)) = parameters {
-            patch_status(client, claim, patch(claim, class, ModificationProgress::Pending)).await?;
+            patch_pvc_status(
+                client,
+                claim,
+                modification_patch(claim, class, ModificationProgress::Pending),
+            )
+            .await?;
         }
         let names = extra_metadata_parameters(&ObjectKey::from_object(claim), &name);
         let names = names.into_iter().filter(|_| config.extra_modify_metadata);
@@ -104,16 +114,20 @@ impl ModificationReconciler {
         let volume_id = csi.volume_handle;
         let request = ControllerModifyVolumeRequest { volume_id, secrets, mutable_parameters };
 
-        let claim =
-            &patch_status(client, claim, patch(claim, class, ModificationProgress::Begun)).await?;
+        let claim = &patch_pvc_status(
+            client,
+            claim,
+            modification_patch(claim, class, ModificationProgress::Begun),
+        )
+        .await?;
         let note = format!("Changing volume {name} to VolumeAttributesClass {class}");
         events.emit_normal(about.clone(), "VolumeModify", &note);
         let answer =
             driver_client.call(driver_client.controller().controller_modify_volume(request)).await;
         if let Err(ReconcileError::Driver(code, message)) = &answer {
             let status = Status::new(*code, message);
-            save_result(client, claim, |claim| {
-                patch(claim, class, ModificationProgress::Failed(&status))
+            save_call_result(client, claim, |claim| {
+                modification_patch(claim, class, ModificationProgress::Failed(&status))
             })
             .await?;
             // Some drivers return this code for a wrong key, which may be corrected soon.
@@ -124,9 +138,11 @@ impl ModificationReconciler {
         }
         answer?;
         // In the other order, a crash in between would leave the PersistentVolume as it was.
-        patch_volume(client, volume, json!({"spec": {"volumeAttributesClassName": class}})).await?;
-        save_result(client, claim, |claim| patch(claim, class, ModificationProgress::Finished))
-            .await?;
+        patch_pv(client, volume, json!({"spec": {"volumeAttributesClassName": class}})).await?;
+        save_call_result(client, claim, |claim| {
+            modification_patch(claim, class, ModificationProgress::Finished)
+        })
+        .await?;
         tracing::info!(volume = name, class, "volume changed");
         let note = format!("Volume {name} has VolumeAttributesClass {class} now");
         events.emit_normal(about, "VolumeModifySuccessful", &note);

@@ -62,7 +62,7 @@ impl From<VolumeGroupSnapshot> for SnapshotResponse {
     }
 }
 
-pub(super) async fn create(
+pub(super) async fn create_snapshot(
     context: &ControllerContext,
     volumes: SourceVolumes<'_>,
     name: String,
@@ -103,7 +103,7 @@ pub(super) async fn create(
 }
 
 /// Looks for something that exists already. The response may spell its ID in another way.
-pub(super) async fn find(
+pub(super) async fn find_snapshot(
     context: &ControllerContext,
     handle: SnapshotHandle<'_>,
     secrets: StringMap,
@@ -148,7 +148,7 @@ pub(super) async fn find(
     }
 }
 
-pub(super) async fn delete(
+pub(super) async fn delete_snapshot(
     context: &ControllerContext,
     handle: SnapshotHandle<'_>,
     secrets: StringMap,

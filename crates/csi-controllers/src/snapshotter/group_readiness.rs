@@ -7,7 +7,7 @@ use kube::api::ListParams;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::kind_names::MEMBER;
+use super::kind_names::GROUP_MEMBER_ANNOTATION;
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
@@ -15,11 +15,11 @@ use crate::api::snapshot_types::{SnapshotContent, SnapshotContentStatus, Snapsho
 use crate::runtime::context::ControllerContext;
 
 /// The versions of the API for groups, the newest first.
-pub(super) const VERSIONS: [SnapshotKind; 2] =
+pub(super) const GROUP_API_VERSIONS: [SnapshotKind; 2] =
     [SnapshotKind::Group("v1"), SnapshotKind::Group("v1beta2")];
 
 /// The members of a group ask at about the same time, and share one list.
-const MAX_AGE: Duration = Duration::from_secs(8);
+const GROUP_LIST_MAX_AGE: Duration = Duration::from_secs(8);
 
 /// The driver's groups that were not ready at the last list, and the time of that list.
 #[derive(Default)]
@@ -27,14 +27,16 @@ pub(super) struct UnreadyGroupCache(Mutex<Option<(Instant, Vec<SnapshotContentSt
 
 impl UnreadyGroupCache {
     /// Whether a member has to wait for its group. False if that cannot be found.
-    pub(super) async fn is_waiting(
+    pub(super) async fn must_wait_for_group(
         &self,
         context: &ControllerContext,
         member: &SnapshotContent,
     ) -> Result<bool, ReconcileError> {
         let status = member.status.as_ref();
         let group = status.and_then(|it| it.volume_group_snapshot_handle.as_ref());
-        let Some(group) = group.or(member.annotations().get(MEMBER)) else { return Ok(false) };
+        let Some(group) = group.or(member.annotations().get(GROUP_MEMBER_ANNOTATION)) else {
+            return Ok(false);
+        };
         let handle = status.and_then(|it| it.snapshot_handle.as_ref());
         let waits_for = |status: &SnapshotContentStatus| {
             let mut members = status.volume_snapshot_info_list.iter();
@@ -45,19 +47,19 @@ impl UnreadyGroupCache {
         if let Some((time, groups)) = &*last {
             // An older list may lack a new group, so it only proves that the member has to wait.
             let is_waiting = groups.iter().any(waits_for);
-            if *time >= asked || (is_waiting && time.elapsed() < MAX_AGE) {
+            if *time >= asked || (is_waiting && time.elapsed() < GROUP_LIST_MAX_AGE) {
                 return Ok(is_waiting);
             }
         }
-        let (_, groups) = last.insert((Instant::now(), unready_groups(context).await?));
+        let (_, groups) = last.insert((Instant::now(), list_unready_groups(context).await?));
         Ok(groups.iter().any(waits_for))
     }
 }
 
-async fn unready_groups(
+async fn list_unready_groups(
     context: &ControllerContext,
 ) -> Result<Vec<SnapshotContentStatus>, ReconcileError> {
-    for kind in VERSIONS {
+    for kind in GROUP_API_VERSIONS {
         let (contents, mut groups) = (Api::all_with(context.client.clone(), &kind), Vec::new());
         let listed = pagination::for_each_object(
             &contents,

@@ -21,7 +21,7 @@ pub(super) struct SnapshotKindNames {
     pub(super) deletion_failed: &'static str,
 }
 
-pub(super) const SINGLE: SnapshotKindNames = SnapshotKindNames {
+pub(super) const SINGLE_SNAPSHOT_NAMES: SnapshotKindNames = SnapshotKindNames {
     object: "volumesnapshot",
     finalizer: "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection",
     being_created: "snapshot.storage.kubernetes.io/volumesnapshot-being-created",
@@ -37,7 +37,7 @@ pub(super) const SINGLE: SnapshotKindNames = SnapshotKindNames {
     deletion_failed: "SnapshotDeleteError",
 };
 
-pub(super) const GROUP: SnapshotKindNames = SnapshotKindNames {
+pub(super) const GROUP_SNAPSHOT_NAMES: SnapshotKindNames = SnapshotKindNames {
     object: "volumegroupsnapshot",
     finalizer: "groupsnapshot.storage.kubernetes.io/volumegroupsnapshotcontent-bound-protection",
     being_created: "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot-being-created",
@@ -54,10 +54,15 @@ pub(super) const GROUP: SnapshotKindNames = SnapshotKindNames {
 };
 
 /// The secrets that a class of either kind may name.
-pub(super) const SECRETS: [&str; 4] =
-    ["snapshotter", "group-snapshotter", SINGLE.lookup_secret, GROUP.lookup_secret];
+pub(super) const SECRET_PURPOSES: [&str; 4] = [
+    "snapshotter",
+    "group-snapshotter",
+    SINGLE_SNAPSHOT_NAMES.lookup_secret,
+    GROUP_SNAPSHOT_NAMES.lookup_secret,
+];
 /// An annotation on the contents that the snapshot-controller creates for the members of a group.
-pub(super) const MEMBER: &str = "groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle";
+pub(super) const GROUP_MEMBER_ANNOTATION: &str =
+    "groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle";
 /// A label on an imported snapshot that belongs to a group in the driver. With the group in its status,
 /// the VolumeSnapshot would never become ready.
-pub(super) const IMPORTED_MEMBER: &str = "csi-identity/group-member";
+pub(super) const IMPORTED_MEMBER_LABEL: &str = "csi-identity/group-member";

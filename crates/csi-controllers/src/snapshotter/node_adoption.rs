@@ -71,17 +71,17 @@ impl Reconciler for AdoptionReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let Some(content) = self.contents.lock().get(id).cloned() else { return Ok(()) };
-        let is_here = match content.source() {
+        let is_here = match content.origin() {
             Some(SnapshotOrigin::New(SourceVolumes::Single(volume))) => {
-                self.has_all(from_ref(volume)).await?
+                self.has_all_volumes(from_ref(volume)).await?
             }
             Some(SnapshotOrigin::New(SourceVolumes::Group(volumes))) => {
-                self.has_all(volumes).await?
+                self.has_all_volumes(volumes).await?
             }
             // CSI wants IDs to be unique among all snapshots of a driver.
             Some(SnapshotOrigin::Existing(handle)) => {
                 attempts.begin_step("adopt", &id.uid)?;
-                let found = self.snapshots.find(&content, handle.clone()).await?;
+                let found = self.snapshots.find_existing(&content, handle.clone()).await?;
                 found.is_some_and(|it| it.snapshot.snapshot_id == handle.id())
             }
             None => return Ok(()),
@@ -91,7 +91,7 @@ impl Reconciler for AdoptionReconciler {
             let node = self.snapshots.context.driver.local_node().map(|node| &node.name);
             let version = &content.metadata.resource_version;
             let metadata = json!({"resourceVersion": version, "labels": {MANAGED_BY_LABEL: node}});
-            match self.snapshots.patch(id, json!({"metadata": metadata})).await {
+            match self.snapshots.patch_content(id, json!({"metadata": metadata})).await {
                 // The watch brings the new version.
                 Err(ReconcileError::Conflict) => Ok(()),
                 result => result,
@@ -112,7 +112,7 @@ impl Reconciler for AdoptionReconciler {
 
 impl AdoptionReconciler {
     /// Reads the volumes again, because a break of the watch can hide that one was deleted or replaced.
-    async fn has_all(&self, handles: &[String]) -> Result<bool, ReconcileError> {
+    async fn has_all_volumes(&self, handles: &[String]) -> Result<bool, ReconcileError> {
         let volumes = Api::<PersistentVolume>::all(self.snapshots.context.client.clone());
         let driver = &self.snapshots.context.driver;
         for handle in handles {
@@ -148,7 +148,7 @@ impl AdoptionReconciler {
         // A break of the watch can hide that it was labelled or deleted.
         if self
             .snapshots
-            .contents()
+            .content_api()
             .get(&id.key.name)
             .await?
             .next_step(&self.snapshots.context.driver)

@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::driver_calls::{self, SnapshotHandle, SnapshotResponse, SourceVolumes};
 use super::group_readiness::UnreadyGroupCache;
-use super::kind_names::{GROUP, IMPORTED_MEMBER, SINGLE};
+use super::kind_names::{GROUP_SNAPSHOT_NAMES, IMPORTED_MEMBER_LABEL, SINGLE_SNAPSHOT_NAMES};
 use super::snapshot_content::{SnapshotOrigin, SnapshotStep};
 use crate::api::error::ReconcileError;
 use crate::api::metadata::set_custom_resource_finalizer;
@@ -43,7 +43,7 @@ impl Reconciler for SnapshotReconciler {
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let content = &self.contents().get(&id.key.name).await?;
+        let content = &self.content_api().get(&id.key.name).await?;
         let id = &ObjectId::from_object(content);
         let step = content.next_step(&self.context.driver);
         set_call_namespace(content.spec.snapshot_ref.namespace.as_deref().unwrap_or_default());
@@ -54,18 +54,20 @@ impl Reconciler for SnapshotReconciler {
                 let is_creation = matches!(source, SnapshotOrigin::New(_));
                 attempts.begin_step(if is_creation { "create" } else { "check" }, &id.uid)?;
                 let response = match source {
-                    SnapshotOrigin::New(volumes) => self.create(content, volumes).await?,
-                    SnapshotOrigin::Existing(handle) => self.check(content, handle).await?,
+                    SnapshotOrigin::New(volumes) => self.create_or_poll(content, volumes).await?,
+                    SnapshotOrigin::Existing(handle) => {
+                        self.check_existing(content, handle).await?
+                    }
                 };
-                if let Err(reason) = content.check_ids(&response) {
-                    self.unmark(content).await?;
+                if let Err(reason) = content.check_same_snapshot(&response) {
+                    self.remove_creation_mark(content).await?;
                     // Each retry might take one more snapshot.
                     if is_creation {
                         attempts.give_up();
                     }
                     return Err(reason.into());
                 }
-                let saved = self.patch_status(id, content.status_for(&response)).await;
+                let saved = self.patch_status(id, content.status_patch_for(&response)).await;
                 if let Err(ReconcileError::ObjectDeleted) = saved {
                     let text = format!(
                         "the content of snapshot {} was removed during the call; if nobody needs the \
@@ -82,32 +84,36 @@ impl Reconciler for SnapshotReconciler {
                     // A failure from here on must not call it unready.
                     attempts.begin_step("unmark", &id.uid)?;
                     tracing::info!(content = %id.key, snapshot = response.snapshot.snapshot_id, "snapshot ready");
-                    self.has_changed_space();
+                    self.on_capacity_changed();
                 }
-                self.unmark(content).await?;
+                self.remove_creation_mark(content).await?;
                 if is_ready {
                     Ok(())
                 } else {
                     Err(ReconcileError::Pending("the snapshot is not ready yet"))
                 }
             }
-            SnapshotStep::Unmark => {
+            SnapshotStep::RemoveCreationMark => {
                 attempts.begin_step("unmark", &id.uid)?;
-                self.unmark(content).await
+                self.remove_creation_mark(content).await
             }
             SnapshotStep::Delete(handle) => {
                 attempts.begin_step("delete", &id.uid)?;
                 if let Some(handle) = handle {
-                    self.delete(content, handle).await?;
+                    self.delete_in_driver(content, handle).await?;
                 }
-                self.protect(content, false).await
+                self.set_finalizer(content, false).await
             }
         }
     }
 
     /// The snapshot-controller copies the error in the status to where users look.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
-        let names = if self.kind() == SnapshotKind::Single { SINGLE } else { GROUP };
+        let names = if self.kind() == SnapshotKind::Single {
+            SINGLE_SNAPSHOT_NAMES
+        } else {
+            GROUP_SNAPSHOT_NAMES
+        };
         let reason = match step {
             "create" => names.creation_failed,
             "delete" => names.deletion_failed,
@@ -135,20 +141,20 @@ impl SnapshotReconciler {
         self.kind.get_or_init(|| kind);
     }
 
-    pub(super) fn contents(&self) -> Api<SnapshotContent> {
+    pub(super) fn content_api(&self) -> Api<SnapshotContent> {
         Api::all_with(self.context.client.clone(), &self.kind())
     }
 
     /// Asks the driver for something that exists already.
-    pub(super) async fn find(
+    pub(super) async fn find_existing(
         &self,
         content: &SnapshotContent,
         handle: SnapshotHandle<'_>,
     ) -> Result<Option<SnapshotResponse>, ReconcileError> {
         self.check_driver()?;
-        let (names, name) = (content.names(), content.name_any());
-        let secret = if content.is_made_with_group() {
-            content.secret()
+        let (names, name) = (content.kind_names(), content.name_any());
+        let secret = if content.is_created_with_group() {
+            content.secret_ref()
         } else {
             let parameters = self.class_parameters(content).await?.unwrap_or_default();
             let placeholder = format!("{}content.name", names.object);
@@ -158,7 +164,7 @@ impl SnapshotReconciler {
                 (&placeholder, &name),
             )?
         };
-        driver_calls::find(
+        driver_calls::find_snapshot(
             &self.context,
             handle,
             secrets::read_secret(&self.context.client, secret.as_ref()).await?,
@@ -166,14 +172,18 @@ impl SnapshotReconciler {
         .await
     }
 
-    pub(super) async fn patch(&self, id: &ObjectId, patch: Value) -> Result<(), ReconcileError> {
+    pub(super) async fn patch_content(
+        &self,
+        id: &ObjectId,
+        patch: Value,
+    ) -> Result<(), ReconcileError> {
         let (name, patch) = (&id.key.name, Patch::Merge(patch));
-        self.contents().patch(name, &patch).await.map_err(ReconcileError::from_write_error)?;
+        self.content_api().patch(name, &patch).await.map_err(ReconcileError::from_write_error)?;
         Ok(())
     }
 
     /// Creates it, or asks with the same call whether it is ready now.
-    async fn create(
+    async fn create_or_poll(
         &self,
         content: &SnapshotContent,
         volumes: SourceVolumes<'_>,
@@ -188,70 +198,79 @@ impl SnapshotReconciler {
             );
             return Err(format!("{kind} {name:?} does not exist").into());
         };
-        let (name, parameters) = content.request(&class, config)?;
-        let secrets = secrets::read_secret(client, content.secret().as_ref()).await?;
+        let (name, parameters) = content.name_and_parameters(&class, config)?;
+        let secrets = secrets::read_secret(client, content.secret_ref().as_ref()).await?;
         // The snapshot-controller adds it too, but maybe only after somebody has deleted the object.
-        self.protect(content, true).await?;
+        self.set_finalizer(content, true).await?;
         // If the response gets lost, the ID is unknown with which the snapshot can be deleted.
-        if content.handle().is_none() {
-            self.patch(id, content.mark(true)).await?;
+        if content.saved_handle().is_none() {
+            self.patch_content(id, content.creation_mark_patch(true)).await?;
         }
         let response =
-            driver_calls::create(&self.context, volumes, name, parameters, secrets).await;
+            driver_calls::create_snapshot(&self.context, volumes, name, parameters, secrets).await;
         if let Err(ReconcileError::Driver(code, _)) = response
-            && !may_exist(code, content.is_unfinished(), self.context.driver.local_node().is_some())
+            && !snapshot_may_exist(
+                code,
+                content.has_creation_mark(),
+                self.context.driver.local_node().is_some(),
+            )
         {
-            self.unmark(content).await?;
+            self.remove_creation_mark(content).await?;
         }
         response
     }
 
     /// Removes the mark that the content had before this attempt, or that `create` has added.
-    async fn unmark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
-        if content.is_unfinished() || content.handle().is_none() {
-            self.patch(&ObjectId::from_object(content), content.mark(false)).await?;
+    async fn remove_creation_mark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
+        if content.has_creation_mark() || content.saved_handle().is_none() {
+            self.patch_content(&ObjectId::from_object(content), content.creation_mark_patch(false))
+                .await?;
         }
         Ok(())
     }
 
     /// Asks whether something is ready that was not created for this object.
-    async fn check(
+    async fn check_existing(
         &self,
         content: &SnapshotContent,
         handle: SnapshotHandle<'_>,
     ) -> Result<SnapshotResponse, ReconcileError> {
         let id = handle.id().to_owned();
-        let mut response =
-            self.find(content, handle).await?.ok_or_else(|| format!("snapshot {id} not found"))?;
+        let mut response = self
+            .find_existing(content, handle)
+            .await?
+            .ok_or_else(|| format!("snapshot {id} not found"))?;
         response.snapshot.snapshot_id = id;
         // Such a driver cannot be asked, and says it only with the group. Writing that it is not ready
         // could undo what the snapshot-controller has just written.
-        if content.is_made_with_group()
+        if content.is_created_with_group()
             && !self.context.driver.has_capability(ControllerCapability::ListSnapshots)
-            && self.groups.is_waiting(&self.context, content).await?
+            && self.groups.must_wait_for_group(&self.context, content).await?
         {
             return Err(ReconcileError::Pending("its group is not ready yet"));
         }
-        if !response.snapshot.group_snapshot_id.is_empty() && !content.is_member() {
-            let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER: "yes"}});
-            self.patch(&ObjectId::from_object(content), json!({"metadata": metadata})).await?;
+        if !response.snapshot.group_snapshot_id.is_empty() && !content.is_group_member() {
+            let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER_LABEL: "yes"}});
+            self.patch_content(&ObjectId::from_object(content), json!({"metadata": metadata}))
+                .await?;
         }
         Ok(response)
     }
 
-    async fn delete(
+    async fn delete_in_driver(
         &self,
         content: &SnapshotContent,
         handle: SnapshotHandle<'_>,
     ) -> Result<(), ReconcileError> {
         self.check_driver()?;
         // Without it, a driver could look in another account and find nothing to delete.
-        let secrets = secrets::read_secret(&self.context.client, content.secret().as_ref()).await?;
-        let result = driver_calls::delete(&self.context, handle.clone(), secrets).await;
+        let secrets =
+            secrets::read_secret(&self.context.client, content.secret_ref().as_ref()).await?;
+        let result = driver_calls::delete_snapshot(&self.context, handle.clone(), secrets).await;
         // So drivers refuse the member of a group whose label is missing. It goes with its group.
         if let Err(ReconcileError::Driver(Code::InvalidArgument, _)) = result
             && let Ok(Some(SnapshotResponse { snapshot, .. })) =
-                self.find(content, handle.clone()).await
+                self.find_existing(content, handle.clone()).await
             && snapshot.snapshot_id == handle.id()
             && !snapshot.group_snapshot_id.is_empty()
         {
@@ -259,7 +278,7 @@ impl SnapshotReconciler {
         }
         result?;
         tracing::info!(content = content.name_any(), snapshot = handle.id(), "snapshot deleted");
-        self.has_changed_space();
+        self.on_capacity_changed();
         self.patch_status(&ObjectId::from_object(content), content.status_after_deletion()).await
     }
 
@@ -296,17 +315,17 @@ impl SnapshotReconciler {
             .map(|it| from_value(it.data["parameters"].clone()).unwrap_or_default()))
     }
 
-    async fn protect(
+    async fn set_finalizer(
         &self,
         content: &SnapshotContent,
         is_wanted: bool,
     ) -> Result<(), ReconcileError> {
         let (name, uid) = (content.name_any(), content.metadata.uid.as_deref());
         set_custom_resource_finalizer(
-            &self.contents(),
+            &self.content_api(),
             &name,
             uid,
-            content.names().finalizer,
+            content.kind_names().finalizer,
             is_wanted,
         )
         .await
@@ -314,12 +333,12 @@ impl SnapshotReconciler {
 
     async fn patch_status(&self, id: &ObjectId, status: Value) -> Result<(), ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        let saved = self.contents().patch_status(&id.key.name, &patch).await;
+        let saved = self.content_api().patch_status(&id.key.name, &patch).await;
         saved.map(drop).map_err(ReconcileError::from_write_error)
     }
 
     /// For the whole cluster it is unknown where, so that is left to the next poll.
-    fn has_changed_space(&self) {
+    fn on_capacity_changed(&self) {
         if self.context.driver.local_node().is_some() {
             self.context.capacity_changes.add(CapacityChange::Everything);
         }
@@ -331,7 +350,7 @@ impl SnapshotReconciler {
 }
 
 /// Whether there may be a snapshot after an error, or if it `was_uncertain` already.
-fn may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
+fn snapshot_may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
     match code {
         // A snapshot for which a node's disk has no space must stay deletable. A cloud also returns this code
         // when its rate limit is reached after the snapshot was made.
@@ -345,13 +364,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_create_snapshot() {
+    fn a_snapshot_may_exist_only_after_an_unknown_outcome_or_resource_exhausted() {
         for code in 1..=16 {
             let (code, is_uncertain) = (Code::from(code), [1, 4, 10, 14].contains(&code));
-            assert_eq!(may_exist(code, false, true), is_uncertain, "{code:?}");
+            assert_eq!(snapshot_may_exist(code, false, true), is_uncertain, "{code:?}");
             let is_uncertain = is_uncertain || code == Code::ResourceExhausted;
-            assert_eq!(may_exist(code, true, true), is_uncertain, "{code:?}");
-            assert_eq!(may_exist(code, false, false), is_uncertain, "{code:?}");
+            assert_eq!(snapshot_may_exist(code, true, true), is_uncertain, "{code:?}");
+            assert_eq!(snapshot_may_exist(code, false, false), is_uncertain, "{code:?}");
         }
     }
 }

@@ -10,7 +10,10 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::driver_calls::{SnapshotHandle, SnapshotResponse, SourceVolumes};
-use super::kind_names::{GROUP, IMPORTED_MEMBER, MEMBER, SECRETS, SINGLE, SnapshotKindNames};
+use super::kind_names::{
+    GROUP_MEMBER_ANNOTATION, GROUP_SNAPSHOT_NAMES, IMPORTED_MEMBER_LABEL, SECRET_PURPOSES,
+    SINGLE_SNAPSHOT_NAMES, SnapshotKindNames,
+};
 use crate::api::snapshot_types::SnapshotContent;
 use crate::api::well_known_names::{RESERVED_PARAMETER_PREFIX, name_from_uid};
 use crate::config::resolved::ResolvedConfig;
@@ -35,7 +38,7 @@ pub(super) enum SnapshotStep<'a> {
     /// Create it, or find out whether it is ready.
     Make(SnapshotOrigin<'a>),
     /// It is ready, but still marked as unfinished.
-    Unmark,
+    RemoveCreationMark,
     /// Remove the finalizer, and before that maybe something in the driver.
     Delete(Option<SnapshotHandle<'a>>),
 }
@@ -43,14 +46,15 @@ pub(super) enum SnapshotStep<'a> {
 impl SnapshotContent {
     pub(super) fn next_step(&self, driver: &DriverInfo) -> SnapshotStep<'_> {
         let (owner, names) =
-            (driver.owner_of_snapshot_content(&self.spec.driver, self), self.names());
+            (driver.owner_of_snapshot_content(&self.spec.driver, self), self.kind_names());
         let (ObjectOwner::ThisProcess | ObjectOwner::UnspecifiedNode, Some(source)) =
-            (owner, self.source())
+            (owner, self.origin())
         else {
             return SnapshotStep::Nothing;
         };
-        let is_unfinished = self.is_unfinished();
-        let is_unbound = matches!(source, SnapshotOrigin::Existing(_)) && self.user_uid().is_none();
+        let is_unfinished = self.has_creation_mark();
+        let is_unbound =
+            matches!(source, SnapshotOrigin::Existing(_)) && self.bound_snapshot_uid().is_none();
         if self.metadata.deletion_timestamp.is_some()
             && !is_unfinished
             && (is_unbound || self.annotations().contains_key(names.being_deleted))
@@ -59,29 +63,35 @@ impl SnapshotContent {
                 return SnapshotStep::Nothing;
             }
             // Any node may do this, also if the snapshot is nowhere. A member goes with its group.
-            if self.spec.deletion_policy != "Delete" || self.is_member() || self.handle().is_none()
+            if self.spec.deletion_policy != "Delete"
+                || self.is_group_member()
+                || self.saved_handle().is_none()
             {
                 return SnapshotStep::Delete(None);
             }
             if owner == ObjectOwner::ThisProcess {
-                return SnapshotStep::Delete(self.handle());
+                return SnapshotStep::Delete(self.saved_handle());
             }
         }
         if owner != ObjectOwner::ThisProcess {
             return SnapshotStep::Adopt;
         }
         if self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true)) {
-            return if is_unfinished { SnapshotStep::Unmark } else { SnapshotStep::Nothing };
+            return if is_unfinished {
+                SnapshotStep::RemoveCreationMark
+            } else {
+                SnapshotStep::Nothing
+            };
         }
-        if self.is_made_with_group() {
-            return self.handle().map_or(SnapshotStep::Nothing, |it| {
+        if self.is_created_with_group() {
+            return self.saved_handle().map_or(SnapshotStep::Nothing, |it| {
                 SnapshotStep::Make(SnapshotOrigin::Existing(it))
             });
         }
         SnapshotStep::Make(source)
     }
 
-    pub(super) fn source(&self) -> Option<SnapshotOrigin<'_>> {
+    pub(super) fn origin(&self) -> Option<SnapshotOrigin<'_>> {
         let source = &self.spec.source;
         Some(
             match (&source.volume_handle, &source.snapshot_handle, &source.group_snapshot_handles) {
@@ -100,7 +110,7 @@ impl SnapshotContent {
     }
 
     /// What the driver calls it, once that is saved.
-    pub(super) fn handle(&self) -> Option<SnapshotHandle<'_>> {
+    pub(super) fn saved_handle(&self) -> Option<SnapshotHandle<'_>> {
         let status = self.status.as_ref()?;
         if !self.is_group() {
             return status.snapshot_handle.as_deref().map(SnapshotHandle::Single);
@@ -116,50 +126,51 @@ impl SnapshotContent {
         Some(SnapshotHandle::Group(status.volume_group_snapshot_handle.as_ref()?, members))
     }
 
-    pub(super) fn names(&self) -> SnapshotKindNames {
-        if self.is_group() { GROUP } else { SINGLE }
+    pub(super) fn kind_names(&self) -> SnapshotKindNames {
+        if self.is_group() { GROUP_SNAPSHOT_NAMES } else { SINGLE_SNAPSHOT_NAMES }
     }
 
     /// Whether it is a single snapshot that belongs to a group.
-    pub(super) fn is_member(&self) -> bool {
+    pub(super) fn is_group_member(&self) -> bool {
         let has_group =
             self.status.as_ref().is_some_and(|it| it.volume_group_snapshot_handle.is_some());
         !self.is_group()
             && (has_group
-                || self.annotations().contains_key(MEMBER)
-                || self.labels().contains_key(IMPORTED_MEMBER))
+                || self.annotations().contains_key(GROUP_MEMBER_ANNOTATION)
+                || self.labels().contains_key(IMPORTED_MEMBER_LABEL))
     }
 
     /// Whether it is a member whose object the snapshot-controller has created.
-    pub(super) fn is_made_with_group(&self) -> bool {
-        self.is_member() && self.spec.source.volume_handle.is_some()
+    pub(super) fn is_created_with_group(&self) -> bool {
+        self.is_group_member() && self.spec.source.volume_handle.is_some()
     }
 
     /// Whether the driver may have created it without our knowing.
-    pub(super) fn is_unfinished(&self) -> bool {
+    pub(super) fn has_creation_mark(&self) -> bool {
         [self.labels(), self.annotations()]
             .iter()
-            .any(|it| it.contains_key(self.names().being_created))
+            .any(|it| it.contains_key(self.kind_names().being_created))
     }
 
     /// Marks it as unfinished, or as finished.
-    pub(super) fn mark(&self, is_unfinished: bool) -> Value {
-        let mark = json!({self.names().being_created: is_unfinished.then_some("yes")});
+    pub(super) fn creation_mark_patch(&self, is_unfinished: bool) -> Value {
+        let mark = json!({self.kind_names().being_created: is_unfinished.then_some("yes")});
         json!({"metadata": {"uid": self.metadata.uid, "labels": mark, "annotations": mark}})
     }
 
     /// Name and parameters for the driver. Fails if it cannot be what its class asks for.
-    pub(super) fn request(
+    pub(super) fn name_and_parameters(
         &self,
         class: &BTreeMap<String, String>,
         config: &ResolvedConfig,
     ) -> Result<(String, HashMap<String, String>), String> {
-        if let Some(key) = find_unknown_parameter(class, &[], &SECRETS) {
+        if let Some(key) = find_unknown_parameter(class, &[], &SECRET_PURPOSES) {
             return Err(format!("the snapshot class has an unknown parameter {key}"));
         }
-        let object = self.names().object;
-        let uid =
-            self.user_uid().ok_or_else(|| format!("the content is not bound to a {object}"))?;
+        let object = self.kind_names().object;
+        let uid = self
+            .bound_snapshot_uid()
+            .ok_or_else(|| format!("the content is not bound to a {object}"))?;
         let mut parameters = parameters_for_driver(class);
         if config.extra_create_metadata {
             let ObjectReference { name, namespace, .. } = self.spec.snapshot_ref.clone();
@@ -181,14 +192,14 @@ impl SnapshotContent {
     }
 
     /// The secret that the driver needs to create and delete it.
-    pub(super) fn secret(&self) -> Option<SecretReference> {
-        secrets::secret_ref_from_annotations(self, self.names().secret)
+    pub(super) fn secret_ref(&self) -> Option<SecretReference> {
+        secrets::secret_ref_from_annotations(self, self.kind_names().secret)
     }
 
     /// Fails if the driver has returned another snapshot than before. A new snapshot has the data of a
     /// later moment, so it cannot replace a lost snapshot.
-    pub(super) fn check_ids(&self, response: &SnapshotResponse) -> Result<(), String> {
-        let Some(saved) = self.handle() else { return Ok(()) };
+    pub(super) fn check_same_snapshot(&self, response: &SnapshotResponse) -> Result<(), String> {
+        let Some(saved) = self.saved_handle() else { return Ok(()) };
         let (mut old, mut new) = (vec![saved.id()], vec![&*response.snapshot.snapshot_id]);
         if let SnapshotHandle::Group(_, members) = &saved
             && response.snapshot.ready_to_use
@@ -204,38 +215,38 @@ impl SnapshotContent {
             "expected snapshot {lost}, got {}; the first snapshot may be lost, so delete this {}, \
              delete the new snapshot in the storage system, and take another",
             new.join(", "),
-            self.names().object
+            self.kind_names().object
         ))
     }
 
     /// What has to change in the status after a response. What is known already stays.
-    pub(super) fn status_for(&self, response: &SnapshotResponse) -> Value {
+    pub(super) fn status_patch_for(&self, response: &SnapshotResponse) -> Value {
         let (old, snapshot) = (self.status.clone().unwrap_or_default(), &response.snapshot);
         let mut status = json!({"readyToUse": snapshot.ready_to_use});
         if snapshot.ready_to_use {
             status["error"] = Value::Null;
         }
-        if self.handle().is_none() {
-            status[self.names().handle] = json!(snapshot.snapshot_id);
+        if self.saved_handle().is_none() {
+            status[self.kind_names().handle] = json!(snapshot.snapshot_id);
         }
         if let Some(time) = creation_time(snapshot)
             .filter(|_| old.creation_time.is_null() || old.creation_time == 0)
         {
             status["creationTime"] =
-                if self.is_group() { json!(Time(time)) } else { json!(nanoseconds(time)) };
+                if self.is_group() { json!(Time(time)) } else { json!(unix_nanoseconds(time)) };
         }
         if old.restore_size.is_none() && snapshot.size_bytes > 0 {
             status["restoreSize"] = json!(snapshot.size_bytes);
         }
         if !response.members.is_empty() {
-            status["volumeSnapshotInfoList"] = response.members.iter().map(member).collect();
+            status["volumeSnapshotInfoList"] = response.members.iter().map(member_status).collect();
         }
         status
     }
 
     /// Says that it is gone, so that it is not copied while its object still exists.
     pub(super) fn status_after_deletion(&self) -> Value {
-        let fields = [self.names().handle, "readyToUse", "creationTime", "restoreSize"];
+        let fields = [self.kind_names().handle, "readyToUse", "creationTime", "restoreSize"];
         fields.into_iter().map(|field| (field, Value::Null)).collect()
     }
 
@@ -245,19 +256,19 @@ impl SnapshotContent {
     }
 
     /// The VolumeSnapshot or VolumeGroupSnapshot that this is bound to.
-    fn user_uid(&self) -> Option<&str> {
+    fn bound_snapshot_uid(&self) -> Option<&str> {
         self.spec.snapshot_ref.uid.as_deref().filter(|uid| !uid.is_empty())
     }
 }
 
-fn member(snapshot: &Snapshot) -> Value {
+fn member_status(snapshot: &Snapshot) -> Value {
     let mut member = json!({
         "volumeHandle": snapshot.source_volume_id,
         "snapshotHandle": snapshot.snapshot_id,
         "readyToUse": snapshot.ready_to_use,
     });
     if let Some(time) = creation_time(snapshot) {
-        member["creationTime"] = json!(nanoseconds(time));
+        member["creationTime"] = json!(unix_nanoseconds(time));
     }
     if snapshot.size_bytes > 0 {
         member["restoreSize"] = json!(snapshot.size_bytes);
@@ -274,7 +285,7 @@ fn creation_time(snapshot: &Snapshot) -> Option<Timestamp> {
     }
 }
 
-fn nanoseconds(time: Timestamp) -> Option<i64> {
+fn unix_nanoseconds(time: Timestamp) -> Option<i64> {
     time.as_nanosecond().try_into().ok()
 }
 
@@ -286,14 +297,14 @@ mod tests {
     use crate::api::well_known_names::MANAGED_BY_LABEL;
 
     /// A content as the snapshot-controller writes it, with changes.
-    fn content(change: impl FnOnce(&mut Value)) -> SnapshotContent {
+    fn example_content(change: impl FnOnce(&mut Value)) -> SnapshotContent {
         let mut content = json!({
             "metadata": {
                 "name": "snapcontent-f0e1",
                 "uid": "c0de",
                 "labels": {MANAGED_BY_LABEL: "node-1"},
                 "annotations": {},
-                "finalizers": [SINGLE.finalizer],
+                "finalizers": [SINGLE_SNAPSHOT_NAMES.finalizer],
             },
             "spec": {
                 "deletionPolicy": "Delete",
@@ -308,38 +319,39 @@ mod tests {
         from_value(content).unwrap()
     }
 
-    fn ready(content: &mut Value) {
+    fn set_ready(content: &mut Value) {
         let status = json!({"snapshotHandle": "s1", "readyToUse": true, "creationTime": 5, "restoreSize": 7});
         content["status"] = status;
     }
 
-    fn in_group(content: &mut Value) {
-        content["metadata"]["annotations"][MEMBER] = json!("group");
+    fn add_to_group(content: &mut Value) {
+        content["metadata"]["annotations"][GROUP_MEMBER_ANNOTATION] = json!("group");
     }
 
-    fn failed(content: &mut Value) {
+    fn set_failed(content: &mut Value) {
         content["status"] = json!({"readyToUse": false, "error": {"message": "no"}});
     }
 
-    fn being_created(content: &mut Value) {
-        let patch = from_value::<SnapshotContent>(content.clone()).unwrap().mark(true);
+    fn add_creation_mark(content: &mut Value) {
+        let patch =
+            from_value::<SnapshotContent>(content.clone()).unwrap().creation_mark_patch(true);
         for field in ["labels", "annotations"] {
-            content["metadata"][field][SINGLE.being_created] =
-                patch["metadata"][field][SINGLE.being_created].clone();
+            content["metadata"][field][SINGLE_SNAPSHOT_NAMES.being_created] =
+                patch["metadata"][field][SINGLE_SNAPSHOT_NAMES.being_created].clone();
         }
     }
 
-    fn being_deleted(content: &mut Value) {
+    fn mark_as_deleted(content: &mut Value) {
         content["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
-        content["metadata"]["annotations"][SINGLE.being_deleted] = json!("yes");
+        content["metadata"]["annotations"][SINGLE_SNAPSHOT_NAMES.being_deleted] = json!("yes");
     }
 
-    fn only_marked_as_deleted(content: &mut Value) {
-        being_deleted(content);
-        content["metadata"]["annotations"] = json!({SINGLE.being_deleted: "yes"});
+    fn keep_only_deletion_annotation(content: &mut Value) {
+        mark_as_deleted(content);
+        content["metadata"]["annotations"] = json!({SINGLE_SNAPSHOT_NAMES.being_deleted: "yes"});
     }
 
-    fn written_by_hand(content: &mut Value) {
+    fn make_imported(content: &mut Value) {
         content["metadata"]["labels"] = json!(null);
         content["metadata"]["finalizers"] = json!(null);
         content["spec"]["source"] = json!({"snapshotHandle": "s1"});
@@ -347,38 +359,41 @@ mod tests {
     }
 
     #[test]
-    fn steps() {
+    fn the_next_step_for_a_snapshot_content_depends_on_its_status_deletion_and_owner() {
         type ContentEdits = &'static [fn(&mut Value)];
         let volume = "node-1/pvc-1".to_owned();
         let create = || SnapshotStep::Make(SnapshotOrigin::New(SourceVolumes::Single(&volume)));
         let cases: [(ContentEdits, SnapshotStep<'_>); 22] = [
             (&[], create()),
-            (&[being_created], create()),
-            (&[failed], create()),
-            (&[ready, |it| it["status"]["readyToUse"] = json!(false)], create()),
-            (&[ready, being_created], SnapshotStep::Unmark),
-            (&[ready], SnapshotStep::Nothing),
+            (&[add_creation_mark], create()),
+            (&[set_failed], create()),
+            (&[set_ready, |it| it["status"]["readyToUse"] = json!(false)], create()),
+            (&[set_ready, add_creation_mark], SnapshotStep::RemoveCreationMark),
+            (&[set_ready], SnapshotStep::Nothing),
             // Deletion
-            (&[ready, being_deleted], SnapshotStep::Delete(Some(SnapshotHandle::Single("s1")))),
             (
-                &[ready, being_deleted, |it| it["spec"]["deletionPolicy"] = json!("Retain")],
+                &[set_ready, mark_as_deleted],
+                SnapshotStep::Delete(Some(SnapshotHandle::Single("s1"))),
+            ),
+            (
+                &[set_ready, mark_as_deleted, |it| it["spec"]["deletionPolicy"] = json!("Retain")],
                 SnapshotStep::Delete(None),
             ),
-            (&[failed, being_deleted], SnapshotStep::Delete(None)),
-            (&[being_deleted], SnapshotStep::Delete(None)),
+            (&[set_failed, mark_as_deleted], SnapshotStep::Delete(None)),
+            (&[mark_as_deleted], SnapshotStep::Delete(None)),
             // It is uncertain whether there is a snapshot.
-            (&[being_deleted, being_created], create()),
-            (&[failed, being_deleted, being_created], create()),
+            (&[mark_as_deleted, add_creation_mark], create()),
+            (&[set_failed, mark_as_deleted, add_creation_mark], create()),
             // The snapshot-controller has overwritten our annotation.
-            (&[failed, being_created, only_marked_as_deleted], create()),
-            (&[ready, being_deleted, being_created], SnapshotStep::Unmark),
+            (&[set_failed, add_creation_mark, keep_only_deletion_annotation], create()),
+            (&[set_ready, mark_as_deleted, add_creation_mark], SnapshotStep::RemoveCreationMark),
             (
-                &[ready, being_deleted, |it| it["metadata"]["finalizers"] = json!(null)],
+                &[set_ready, mark_as_deleted, |it| it["metadata"]["finalizers"] = json!(null)],
                 SnapshotStep::Nothing,
             ),
             // The VolumeSnapshot still exists.
             (
-                &[ready, being_deleted, |it| it["metadata"]["annotations"] = json!(null)],
+                &[set_ready, mark_as_deleted, |it| it["metadata"]["annotations"] = json!(null)],
                 SnapshotStep::Nothing,
             ),
             // Others
@@ -387,53 +402,54 @@ mod tests {
                 SnapshotStep::Nothing,
             ),
             (&[|it| it["spec"]["driver"] = json!("other")], SnapshotStep::Nothing),
-            (&[in_group], SnapshotStep::Nothing),
-            (&[in_group, ready, being_deleted], SnapshotStep::Delete(None)),
+            (&[add_to_group], SnapshotStep::Nothing),
+            (&[add_to_group, set_ready, mark_as_deleted], SnapshotStep::Delete(None)),
             (
-                &[in_group, |it| it["status"] = json!({"snapshotHandle": "s1"})],
+                &[add_to_group, |it| it["status"] = json!({"snapshotHandle": "s1"})],
                 SnapshotStep::Make(SnapshotOrigin::Existing(SnapshotHandle::Single("s1"))),
             ),
             (&[|it| it["spec"] = json!({"driver": "loop.csi.internal"})], SnapshotStep::Nothing),
         ];
         for (index, (changes, expected)) in cases.into_iter().enumerate() {
-            let content = content(|it| changes.iter().for_each(|change| change(it)));
+            let content = example_content(|it| changes.iter().for_each(|change| change(it)));
             assert_eq!(content.next_step(&DriverInfo::example()), expected, "{index}");
         }
     }
 
     #[test]
-    fn snapshots_that_somebody_has_made() {
+    fn an_imported_snapshot_is_adopted_first_and_deleted_only_if_it_has_the_finalizer() {
         let step = |changes: &[fn(&mut Value)]| {
-            let content = content(|it| changes.iter().for_each(|change| change(it)));
+            let content = example_content(|it| changes.iter().for_each(|change| change(it)));
             format!("{:?}", content.next_step(&DriverInfo::example()))
         };
         let labelled: fn(&mut Value) =
             |it| it["metadata"]["labels"] = json!({MANAGED_BY_LABEL: "node-1"});
-        assert_eq!(step(&[written_by_hand]), "Adopt");
-        assert_eq!(step(&[written_by_hand, labelled]), r#"Make(Existing(Single("s1")))"#);
-        assert_eq!(step(&[written_by_hand, labelled, ready]), "Nothing");
+        assert_eq!(step(&[make_imported]), "Adopt");
+        assert_eq!(step(&[make_imported, labelled]), r#"Make(Existing(Single("s1")))"#);
+        assert_eq!(step(&[make_imported, labelled, set_ready]), "Nothing");
         // The snapshot stays if nothing has protected it.
-        assert_eq!(step(&[written_by_hand, labelled, ready, being_deleted]), "Nothing");
+        assert_eq!(step(&[make_imported, labelled, set_ready, mark_as_deleted]), "Nothing");
         let protected: fn(&mut Value) = |it| {
-            it["metadata"]["finalizers"] = json!([SINGLE.finalizer]);
+            it["metadata"]["finalizers"] = json!([SINGLE_SNAPSHOT_NAMES.finalizer]);
             it["metadata"]["annotations"] = json!(null);
         };
-        let deleted = step(&[written_by_hand, labelled, ready, being_deleted, protected]);
+        let deleted = step(&[make_imported, labelled, set_ready, mark_as_deleted, protected]);
         assert_eq!(deleted, r#"Delete(Some(Single("s1")))"#);
         // No node may have it, for example because its ID was mistyped.
-        let deleted = step(&[written_by_hand, being_deleted, protected]);
+        let deleted = step(&[make_imported, mark_as_deleted, protected]);
         assert_eq!(deleted, "Delete(None)");
-        assert_eq!(step(&[written_by_hand, ready, being_deleted, protected]), "Adopt");
+        assert_eq!(step(&[make_imported, set_ready, mark_as_deleted, protected]), "Adopt");
         let retained = |it: &mut Value| it["spec"]["deletionPolicy"] = json!("Retain");
-        let deleted = step(&[written_by_hand, being_deleted, protected, retained]);
+        let deleted = step(&[make_imported, mark_as_deleted, protected, retained]);
         assert_eq!(deleted, "Delete(None)");
     }
 
     #[test]
-    fn requests() {
+    fn secret_parameters_are_hidden_from_the_driver_and_misspelled_ones_are_rejected() {
         let config = ResolvedConfig::default();
         let request = |key: &str| {
-            content(|_| {}).request(&from_value(json!({"a": "b", key: "c"})).unwrap(), &config)
+            example_content(|_| {})
+                .name_and_parameters(&from_value(json!({"a": "b", key: "c"})).unwrap(), &config)
         };
         for secret in
             ["snapshotter", "snapshotter-list", "group-snapshotter", "group-snapshotter-get"]
@@ -446,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_does_not_change() {
+    fn a_status_patch_does_not_overwrite_the_saved_handle_size_or_creation_time() {
         let response = |seconds, ready_to_use| {
             let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
             SnapshotResponse::from(Snapshot {
@@ -458,11 +474,11 @@ mod tests {
             })
         };
         let mut expected = json!({"snapshotHandle": "s2", "readyToUse": false, "restoreSize": 50});
-        assert_eq!(content(|_| {}).status_for(&response(0, false)), expected);
+        assert_eq!(example_content(|_| {}).status_patch_for(&response(0, false)), expected);
         expected["creationTime"] = json!(3_000_000_000_u64);
-        assert_eq!(content(|_| {}).status_for(&response(3, false)), expected);
+        assert_eq!(example_content(|_| {}).status_patch_for(&response(3, false)), expected);
         assert_eq!(
-            content(ready).status_for(&response(3, true)),
+            example_content(set_ready).status_patch_for(&response(3, true)),
             json!({"readyToUse": true, "error": null})
         );
     }

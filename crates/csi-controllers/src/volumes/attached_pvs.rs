@@ -28,11 +28,12 @@ pub(crate) struct AttachedPvs {
 
 impl AttachedPvs {
     pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
-        self.volumes.update(event, |attachment| Some(volume_of(attachment).into()));
+        self.volumes.update(event, |attachment| Some(pv_name_of(attachment).into()));
         match event {
             Event::Init => self.version.store(0, Relaxed),
             Event::Apply(attachment) | Event::Delete(attachment) => {
-                self.version.fetch_max(number(attachment.resource_version()), Relaxed);
+                self.version
+                    .fetch_max(parse_resource_version(attachment.resource_version()), Relaxed);
             }
             Event::InitApply(_) | Event::InitDone => {}
         }
@@ -61,7 +62,7 @@ impl AttachedPvs {
         client: &Client,
         volume: &PersistentVolume,
     ) -> Result<bool, ReconcileError> {
-        let (name, wanted) = (volume.name_any(), number(volume.resource_version()));
+        let (name, wanted) = (volume.name_any(), parse_resource_version(volume.resource_version()));
         let _checking = self.checking.lock().await;
         if self.is_attached(client, &name).await? {
             return Ok(true);
@@ -72,15 +73,17 @@ impl AttachedPvs {
         let query = ListParams::default().limit(PAGE_SIZE);
         let page = Api::<VolumeAttachment>::all(client.clone()).list(&query).await?;
         let is_known = |attachment: &VolumeAttachment| {
-            self.volumes.get(&attachment.name_any()).is_some_and(|it| *it == *volume_of(attachment))
+            self.volumes
+                .get(&attachment.name_any())
+                .is_some_and(|it| *it == *pv_name_of(attachment))
         };
         // Beyond the first page, only the number can show what the watch has missed.
         let rest = page.metadata.remaining_item_count.and_then(|count| count.try_into().ok());
         let count = page.items.len() + rest.unwrap_or(0_usize);
         if page.items.iter().all(is_known) && count <= self.volumes.len() {
-            self.version.fetch_max(number(page.metadata.resource_version), Relaxed);
+            self.version.fetch_max(parse_resource_version(page.metadata.resource_version), Relaxed);
         } else if page.metadata.continue_.is_some_and(|token| !token.is_empty())
-            || page.items.iter().any(|attachment| volume_of(attachment) == name)
+            || page.items.iter().any(|attachment| pv_name_of(attachment) == name)
         {
             return Err(ReconcileError::ApiServerUnavailable(
                 "the watch of VolumeAttachments is behind".to_owned(),
@@ -92,11 +95,11 @@ impl AttachedPvs {
     }
 }
 
-fn volume_of(attachment: &VolumeAttachment) -> &str {
+fn pv_name_of(attachment: &VolumeAttachment) -> &str {
     attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default()
 }
 
 /// The versions of all resources in one etcd are comparable. 0 if the server has no numbers.
-fn number(version: Option<String>) -> u64 {
+fn parse_resource_version(version: Option<String>) -> u64 {
     version.and_then(|version| version.parse().ok()).unwrap_or_default()
 }

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 
-const NOT_CSI: &str = "the PV is not a CSI volume";
+const NOT_CSI_ERROR: &str = "the PV is not a CSI volume";
 
 /// Returns the namespace of the PVC that a PV is or was bound to. It is empty if the PV has no `claimRef`.
 pub(crate) fn pvc_namespace(volume: &PersistentVolume) -> &str {
@@ -25,11 +25,11 @@ pub(crate) fn pvc_namespace(volume: &PersistentVolume) -> &str {
 pub(crate) fn csi_source(
     volume: &PersistentVolume,
 ) -> Result<Cow<'_, CSIPersistentVolumeSource>, String> {
-    let csi = match translated(volume)? {
+    let csi = match translated_spec(volume)? {
         Cow::Borrowed(spec) => spec.csi.as_ref().map(Cow::Borrowed),
         Cow::Owned(spec) => spec.csi.map(Cow::Owned),
     };
-    csi.ok_or_else(|| NOT_CSI.to_owned())
+    csi.ok_or_else(|| NOT_CSI_ERROR.to_owned())
 }
 
 /// What a driver has to know about a volume to publish or expand it. The volume may have no file system yet.
@@ -38,7 +38,7 @@ pub(crate) fn volume_capability(
     driver: &DriverInfo,
     default_fs_type: &str,
 ) -> Result<VolumeCapability, String> {
-    let volume = translated(volume)?;
+    let volume = translated_spec(volume)?;
     let fs_type = volume.csi.as_ref().and_then(|csi| csi.fs_type.clone());
     let fs_type = fs_type.filter(|it| !it.is_empty()).or(Some(default_fs_type.to_owned()));
     let mount_flags = volume.mount_options.clone();
@@ -84,10 +84,10 @@ pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, Strin
 }
 
 /// The spec of a PV as its CSI driver sees it.
-fn translated(volume: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
-    let spec = volume.spec.as_ref().ok_or(NOT_CSI)?;
+fn translated_spec(volume: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
+    let spec = volume.spec.as_ref().ok_or(NOT_CSI_ERROR)?;
     match InTreePlugin::from_pv_spec(spec) {
-        Some(kind) => Ok(Cow::Owned(kind.pv_to_csi(volume.clone())?.spec.ok_or(NOT_CSI)?)),
+        Some(kind) => Ok(Cow::Owned(kind.pv_to_csi(volume.clone())?.spec.ok_or(NOT_CSI_ERROR)?)),
         None => Ok(Cow::Borrowed(spec)),
     }
 }
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_access_modes() {
+    fn several_access_modes_of_a_pv_become_the_most_permissive_mode_or_an_error() {
         for (modes, expected) in [
             (vec!["ReadWriteOnce"], Ok(Mode::SingleNodeWriter)),
             (vec!["ReadWriteOnce", "ReadWriteMany"], Ok(Mode::MultiNodeMultiWriter)),

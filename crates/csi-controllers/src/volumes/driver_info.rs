@@ -7,8 +7,8 @@ use csi_proto::csi::v1::Topology;
 
 pub(crate) const DRIVER_NAME_LABEL: &str = "csi.storage.k8s.io/drivername";
 /// What external-provisioner calls itself on each node.
-const MANAGER: &str = "external-provisioner";
-const MAX_LABEL: usize = 63;
+const UPSTREAM_MANAGER_NAME: &str = "external-provisioner";
+const MAX_LABEL_VALUE_LENGTH: usize = 63;
 
 /// What the decisions depend on.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,12 +67,12 @@ impl DriverInfo {
     /// external-provisioner puts them on CSIStorageCapacities, with the same values. We put them on
     /// PersistentVolumes too, so that a node can list its volumes.
     pub(crate) fn ownership_labels(&self) -> BTreeMap<String, String> {
-        let manager = self.local_node().map(|node| managed_by(&node.name));
+        let manager = self.local_node().map(|node| managed_by_label_value(&node.name));
         BTreeMap::from([
             (DRIVER_NAME_LABEL.to_owned(), self.name.clone()),
             (
                 "csi.storage.k8s.io/managed-by".to_owned(),
-                manager.unwrap_or_else(|| MANAGER.to_owned()),
+                manager.unwrap_or_else(|| UPSTREAM_MANAGER_NAME.to_owned()),
             ),
         ])
     }
@@ -91,14 +91,18 @@ impl DriverInfo {
 }
 
 /// A label value for a node. Long names are shortened in the same way as by external-provisioner.
-fn managed_by(node: &str) -> String {
-    let name = format!("{MANAGER}-{node}");
-    if name.len() <= MAX_LABEL {
+fn managed_by_label_value(node: &str) -> String {
+    let name = format!("{UPSTREAM_MANAGER_NAME}-{node}");
+    if name.len() <= MAX_LABEL_VALUE_LENGTH {
         return name;
     }
-    match MAX_LABEL.checked_sub(10 + node.len()) {
-        None | Some(0) => format!("{MANAGER}-{:08x}", fnv1a(&name)),
-        Some(rest) => format!("{}-{:08x}-{node}", &MANAGER[..rest], fnv1a(MANAGER)),
+    match MAX_LABEL_VALUE_LENGTH.checked_sub(10 + node.len()) {
+        None | Some(0) => format!("{UPSTREAM_MANAGER_NAME}-{:08x}", fnv1a(&name)),
+        Some(rest) => format!(
+            "{}-{:08x}-{node}",
+            &UPSTREAM_MANAGER_NAME[..rest],
+            fnv1a(UPSTREAM_MANAGER_NAME)
+        ),
     }
 }
 
@@ -129,7 +133,7 @@ mod tests {
 
     /// The values are those of external-provisioner's own test.
     #[test]
-    fn long_node_names_are_shortened() {
+    fn the_managed_by_label_shortens_long_node_names_as_external_provisioner_does() {
         for (letters, expected) in [
             (1, "external-provisioner-nodea".to_owned()),
             (38, format!("external-provisioner-node{}", "a".repeat(38))),
@@ -138,7 +142,7 @@ mod tests {
             (49, "external-provisioner-a3607ff1".to_owned()),
             (63, "external-provisioner-df38e37f".to_owned()),
         ] {
-            assert_eq!(managed_by(&format!("node{}", "a".repeat(letters))), expected);
+            assert_eq!(managed_by_label_value(&format!("node{}", "a".repeat(letters))), expected);
         }
     }
 }

@@ -38,7 +38,7 @@ impl InTreePlugin {
 
     /// The plugin that a CSI driver replaces.
     pub(crate) fn from_driver_name(csi_driver_name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.driver() == csi_driver_name)
+        Self::ALL.into_iter().find(|kind| kind.csi_driver_name() == csi_driver_name)
     }
 
     /// The plugin of a volume's source.
@@ -71,7 +71,7 @@ impl InTreePlugin {
     pub(crate) fn check_supported(self) -> Result<(), String> {
         match self {
             Self::AwsEbs | Self::GcePd | Self::AzureDisk => Ok(()),
-            _ => Err(self.unsupported()),
+            _ => Err(self.unsupported_error()),
         }
     }
 
@@ -81,14 +81,14 @@ impl InTreePlugin {
         mut class: StorageClass,
     ) -> Result<StorageClass, String> {
         match self {
-            Self::AwsEbs => aws::class_to_csi(&mut class)?,
-            Self::GcePd => gce::class_to_csi(&mut class)?,
-            Self::AzureDisk => azure::class_to_csi(&mut class)?,
-            _ => return Err(self.unsupported()),
+            Self::AwsEbs => aws::storage_class_to_csi(&mut class)?,
+            Self::GcePd => gce::storage_class_to_csi(&mut class)?,
+            Self::AzureDisk => azure::storage_class_to_csi(&mut class)?,
+            _ => return Err(self.unsupported_error()),
         }
         // Azure's driver reads `fsType` itself.
         if self != Self::AzureDisk {
-            prefix_fs_type(&mut class);
+            move_fs_type_to_csi_parameter(&mut class);
         }
         Ok(class)
     }
@@ -100,13 +100,14 @@ impl InTreePlugin {
     ) -> Result<PersistentVolume, String> {
         let spec = volume.spec.get_or_insert_default();
         let source = match self {
-            Self::AwsEbs => aws::take_source(&volume.metadata, spec)?,
-            Self::GcePd => gce::take_source(&volume.metadata, spec)?,
-            Self::AzureDisk => azure::take_source(spec)?,
-            _ => return Err(self.unsupported()),
+            Self::AwsEbs => aws::take_as_csi_source(&volume.metadata, spec)?,
+            Self::GcePd => gce::take_as_csi_source(&volume.metadata, spec)?,
+            Self::AzureDisk => azure::take_as_csi_source(spec)?,
+            _ => return Err(self.unsupported_error()),
         };
-        require_handle(&source.volume_handle)?;
-        spec.csi = Some(CSIPersistentVolumeSource { driver: self.driver().into(), ..source });
+        check_handle_not_empty(&source.volume_handle)?;
+        spec.csi =
+            Some(CSIPersistentVolumeSource { driver: self.csi_driver_name().into(), ..source });
         Ok(volume)
     }
 
@@ -119,14 +120,15 @@ impl InTreePlugin {
     ) -> Result<PersistentVolume, String> {
         self.check_supported()?;
         let spec = volume.spec.get_or_insert_default();
-        let source = spec.csi.take().filter(|source| source.driver == self.driver());
-        let source = source.ok_or_else(|| format!("expected a CSI volume of {}", self.driver()))?;
-        require_handle(&source.volume_handle)?;
+        let source = spec.csi.take().filter(|source| source.driver == self.csi_driver_name());
+        let source =
+            source.ok_or_else(|| format!("expected a CSI volume of {}", self.csi_driver_name()))?;
+        check_handle_not_empty(&source.volume_handle)?;
         match self {
-            Self::AwsEbs => aws::set_source(&mut volume.metadata, spec, source)?,
-            Self::GcePd => gce::set_source(&mut volume.metadata, spec, source)?,
-            Self::AzureDisk => azure::set_source(spec, source)?,
-            _ => return Err(self.unsupported()),
+            Self::AwsEbs => aws::set_in_tree_source(&mut volume.metadata, spec, source)?,
+            Self::GcePd => gce::set_in_tree_source(&mut volume.metadata, spec, source)?,
+            Self::AzureDisk => azure::set_in_tree_source(spec, source)?,
+            _ => return Err(self.unsupported_error()),
         }
         Ok(volume)
     }
@@ -134,14 +136,14 @@ impl InTreePlugin {
     /// Completes the handle of a translated volume from the ID of its node, so that it matches ListVolumes.
     pub(crate) fn repair_handle(self, handle: &str, node_id: &str) -> Result<String, String> {
         self.check_supported()?;
-        require_handle(handle)?;
+        check_handle_not_empty(handle)?;
         match self {
             Self::GcePd => gce::repair_handle(handle, node_id),
             _ => Ok(handle.into()),
         }
     }
 
-    fn driver(self) -> &'static str {
+    fn csi_driver_name(self) -> &'static str {
         match self {
             Self::AwsEbs => "ebs.csi.aws.com",
             Self::GcePd => "pd.csi.storage.gke.io",
@@ -153,7 +155,7 @@ impl InTreePlugin {
         }
     }
 
-    fn unsupported(self) -> String {
+    fn unsupported_error(self) -> String {
         format!(
             "in-tree volumes of {} are not supported; keep the upstream sidecar for them",
             self.plugin_name()
@@ -161,12 +163,12 @@ impl InTreePlugin {
     }
 }
 
-fn require_handle(handle: &str) -> Result<(), String> {
+fn check_handle_not_empty(handle: &str) -> Result<(), String> {
     if handle.is_empty() { Err("the volume ID is empty".into()) } else { Ok(()) }
 }
 
 /// Moves `fsType` to the parameter that the provisioner keeps from the driver. If a class has both, that one wins.
-fn prefix_fs_type(class: &mut StorageClass) {
+fn move_fs_type_to_csi_parameter(class: &mut StorageClass) {
     if let Some(parameters) = &mut class.parameters
         && let Some((_, fs_type)) =
             parameters.extract_if(.., |key, _| key.eq_ignore_ascii_case("fstype")).last()
@@ -188,18 +190,18 @@ mod tests {
     const EBS_ZONE: &str = "topology.ebs.csi.aws.com/zone";
     const GKE_ZONE: &str = "topology.gke.io/zone";
 
-    fn class(parameters: Value, allowed: Option<(&str, &[&str])>) -> StorageClass {
+    fn storage_class(parameters: Value, allowed: Option<(&str, &[&str])>) -> StorageClass {
         let allowed = allowed.map(
             |(key, values)| json!([{"matchLabelExpressions": [{"key": key, "values": values}]}]),
         );
         from_value(json!({"parameters": parameters, "allowedTopologies": allowed})).unwrap()
     }
 
-    fn volume(labels: Value, spec: Value) -> PersistentVolume {
+    fn pv_with(labels: Value, spec: Value) -> PersistentVolume {
         from_value(json!({"metadata": {"labels": labels}, "spec": spec})).unwrap()
     }
 
-    fn affinity(labels: &[(&str, &[&str])]) -> Value {
+    fn node_affinity(labels: &[(&str, &[&str])]) -> Value {
         let all: Value = labels
             .iter()
             .map(|(key, values)| json!({"key": key, "operator": "In", "values": values}))
@@ -208,26 +210,26 @@ mod tests {
     }
 
     #[test]
-    fn classes_get_the_parameters_and_zones_of_the_driver() {
+    fn an_in_tree_storage_class_gets_the_parameters_and_zone_key_of_its_csi_driver() {
         let fs_type = "csi.storage.k8s.io/fstype";
         for (kind, old, new) in [
             (
                 AwsEbs,
-                class(json!({"fsType": "xfs", "iopsPerGB": "9", "Zones": "a,b"}), None),
-                class(
+                storage_class(json!({"fsType": "xfs", "iopsPerGB": "9", "Zones": "a,b"}), None),
+                storage_class(
                     json!({fs_type: "xfs", "iopsPerGB": "9", "allowautoiopspergbincrease": "true"}),
                     Some((EBS_ZONE, &["a", "b"])),
                 ),
             ),
             (
                 GcePd,
-                class(json!({"fstype": "ext4", fs_type: "xfs"}), Some((BETA_ZONE, &["a"]))),
-                class(json!({fs_type: "xfs"}), Some((GKE_ZONE, &["a"]))),
+                storage_class(json!({"fstype": "ext4", fs_type: "xfs"}), Some((BETA_ZONE, &["a"]))),
+                storage_class(json!({fs_type: "xfs"}), Some((GKE_ZONE, &["a"]))),
             ),
             (
                 AzureDisk,
-                class(json!({"fsType": "xfs"}), Some((ZONE, &["0", "eastus-1"]))),
-                class(
+                storage_class(json!({"fsType": "xfs"}), Some((ZONE, &["0", "eastus-1"]))),
+                storage_class(
                     json!({"fsType": "xfs"}),
                     Some(("topology.disk.csi.azure.com/zone", &["", "eastus-1"])),
                 ),
@@ -238,10 +240,10 @@ mod tests {
     }
 
     #[test]
-    fn a_class_names_its_zones_once() {
+    fn a_storage_class_that_sets_its_zones_twice_is_rejected() {
         for class in [
-            class(json!({"zone": "a", "zones": "b"}), None),
-            class(json!({"zone": "a"}), Some((ZONE, &["a"]))),
+            storage_class(json!({"zone": "a", "zones": "b"}), None),
+            storage_class(json!({"zone": "a"}), Some((ZONE, &["a"]))),
         ] {
             let expected =
                 "expected only one of zone, zones and allowedTopologies in the StorageClass";
@@ -250,47 +252,47 @@ mod tests {
     }
 
     #[test]
-    fn an_old_ebs_volume_loses_its_beta_keys() {
+    fn translating_an_in_tree_ebs_pv_to_csi_replaces_its_beta_topology_keys() {
         let old = json!({
             "awsElasticBlockStore": {"volumeID": "aws://eu-west-1a/vol-1", "fsType": "xfs"},
-            "nodeAffinity": affinity(&[(BETA_ZONE, &["a"]), ("failure-domain.beta.kubernetes.io/region", &["r"])]),
+            "nodeAffinity": node_affinity(&[(BETA_ZONE, &["a"]), ("failure-domain.beta.kubernetes.io/region", &["r"])]),
         });
         let new = json!({
             "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1", "fsType": "xfs", "volumeAttributes": {"partition": "0"}},
-            "nodeAffinity": affinity(&[(EBS_ZONE, &["a"]), (REGION, &["r"])]),
+            "nodeAffinity": node_affinity(&[(EBS_ZONE, &["a"]), (REGION, &["r"])]),
         });
-        assert_eq!(AwsEbs.pv_to_csi(volume(json!({}), old)), Ok(volume(json!({}), new)));
+        assert_eq!(AwsEbs.pv_to_csi(pv_with(json!({}), old)), Ok(pv_with(json!({}), new)));
     }
 
     #[test]
-    fn a_new_ebs_volume_gets_zone_and_region() {
+    fn translating_a_csi_ebs_pv_to_in_tree_adds_zone_and_region_labels() {
         let new = json!({
             "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1", "volumeAttributes": {"partition": "2"}},
-            "nodeAffinity": affinity(&[(EBS_ZONE, &["eu-west-1a"])]),
+            "nodeAffinity": node_affinity(&[(EBS_ZONE, &["eu-west-1a"])]),
         });
         let stored = json!({
             "awsElasticBlockStore": {"volumeID": "vol-1", "partition": 2},
-            "nodeAffinity": affinity(&[(ZONE, &["eu-west-1a"]), (REGION, &["eu-west-1"])]),
+            "nodeAffinity": node_affinity(&[(ZONE, &["eu-west-1a"]), (REGION, &["eu-west-1"])]),
         });
         let labels = json!({ZONE: "eu-west-1a", REGION: "eu-west-1"});
-        assert_eq!(AwsEbs.pv_from_csi(volume(json!({}), new)), Ok(volume(labels, stored)));
+        assert_eq!(AwsEbs.pv_from_csi(pv_with(json!({}), new)), Ok(pv_with(labels, stored)));
     }
 
     #[test]
-    fn a_gce_disk_in_two_zones_is_regional() {
+    fn an_in_tree_gce_pv_in_two_zones_gets_a_regional_volume_handle() {
         let labels = json!({BETA_ZONE: "us-east1-c__us-east1-b"});
         let old = json!({"gcePersistentDisk": {"pdName": "d"}, "accessModes": ["ReadOnlyMany", "ReadWriteMany"]});
         let handle = "projects/UNSPECIFIED/regions/us-east1/disks/d";
         let new = json!({
             "csi": {"driver": "pd.csi.storage.gke.io", "volumeHandle": handle, "volumeAttributes": {"partition": ""}},
-            "nodeAffinity": affinity(&[(GKE_ZONE, &["us-east1-b", "us-east1-c"])]),
+            "nodeAffinity": node_affinity(&[(GKE_ZONE, &["us-east1-b", "us-east1-c"])]),
             "accessModes": ["ReadWriteOnce"],
         });
-        assert_eq!(GcePd.pv_to_csi(volume(labels.clone(), old)), Ok(volume(labels, new)));
+        assert_eq!(GcePd.pv_to_csi(pv_with(labels.clone(), old)), Ok(pv_with(labels, new)));
     }
 
     #[test]
-    fn an_azure_disk_is_translated_both_ways() {
+    fn an_azure_disk_pv_is_translated_to_csi_and_back_without_loss() {
         let uri = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/disks/d";
         let old = json!({"azureDisk": {
             "diskName": "d", "diskURI": uri, "kind": "Managed", "cachingMode": "None", "fsType": "xfs", "readOnly": true,
@@ -299,13 +301,13 @@ mod tests {
             "driver": "disk.csi.azure.com", "volumeHandle": uri, "fsType": "xfs", "readOnly": true,
             "volumeAttributes": {"kind": "Managed", "cachingmode": "None", "fstype": "xfs"},
         }});
-        let (old, new) = (volume(json!({}), old), volume(json!({}), new));
+        let (old, new) = (pv_with(json!({}), old), pv_with(json!({}), new));
         assert_eq!(AzureDisk.pv_to_csi(old.clone()).unwrap(), new);
         assert_eq!(AzureDisk.pv_from_csi(new).unwrap(), old);
     }
 
     #[test]
-    fn volumes_that_the_driver_cannot_serve_are_refused() {
+    fn translating_a_pv_with_an_invalid_in_tree_source_fails() {
         for (kind, spec, message) in [
             (AwsEbs, json!({"awsElasticBlockStore": {"volumeID": ""}}), "the volume ID is empty"),
             (
@@ -320,13 +322,13 @@ mod tests {
                 r#"expected an Azure disk of kind Managed, got "Shared""#,
             ),
         ] {
-            assert_eq!(kind.pv_to_csi(volume(json!({}), spec)).unwrap_err(), message);
+            assert_eq!(kind.pv_to_csi(pv_with(json!({}), spec)).unwrap_err(), message);
         }
     }
 
     #[test]
-    fn other_plugins_need_the_original_sidecar() {
-        let volume = volume(json!({}), json!({"cinder": {"volumeID": "1"}}));
+    fn translating_for_an_unsupported_plugin_fails_and_recommends_the_upstream_sidecar() {
+        let volume = pv_with(json!({}), json!({"cinder": {"volumeID": "1"}}));
         let kind = InTreePlugin::from_driver_name("cinder.csi.openstack.org").unwrap();
         assert_eq!(InTreePlugin::from_pv_spec(volume.spec.as_ref().unwrap()), Some(kind));
         let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the upstream sidecar for them";

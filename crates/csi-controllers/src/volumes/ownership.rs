@@ -35,8 +35,8 @@ impl DriverInfo {
         let annotations = claim.annotations();
         let provisioner = PROVISIONER_ANNOTATIONS.iter().find_map(|key| annotations.get(*key))?;
         let is_migrated =
-            self.in_tree_plugin_named(provisioner).is_some() && self.is_migration_target(claim);
-        Some(self.owner(
+            self.in_tree_plugin_named(provisioner).is_some() && self.is_migrated_to_driver(claim);
+        Some(self.owner_by_node_name(
             *provisioner == self.name || is_migrated,
             annotations.get(SELECTED_NODE_ANNOTATION),
         ))
@@ -85,7 +85,7 @@ impl DriverInfo {
                 *provisioner == self.name || self.in_tree_plugin_named(provisioner).is_some()
             }
             // People can also write PersistentVolumes themselves, without the annotation.
-            None => is_csi || self.is_migration_target(volume),
+            None => is_csi || self.is_migrated_to_driver(volume),
         };
         is_made_here && self.owner_of_pv(volume) == ObjectOwner::ThisProcess
     }
@@ -96,7 +96,7 @@ impl DriverInfo {
         driver: &str,
         content: &impl ResourceExt,
     ) -> ObjectOwner {
-        self.owner(driver == self.name, content.labels().get(MANAGED_BY_LABEL))
+        self.owner_by_node_name(driver == self.name, content.labels().get(MANAGED_BY_LABEL))
     }
 
     pub(crate) fn owns_storage_class(&self, class: &StorageClass) -> bool {
@@ -122,11 +122,11 @@ impl DriverInfo {
         self.in_tree_plugin().filter(|it| it.plugin_name() == plugin)
     }
 
-    fn is_migration_target(&self, object: &impl ResourceExt) -> bool {
+    fn is_migrated_to_driver(&self, object: &impl ResourceExt) -> bool {
         object.annotations().get(MIGRATED_TO_ANNOTATION) == Some(&self.name)
     }
 
-    fn owner(&self, is_this_driver: bool, node: Option<&String>) -> ObjectOwner {
+    fn owner_by_node_name(&self, is_this_driver: bool, node: Option<&String>) -> ObjectOwner {
         match (self.local_node(), node) {
             _ if !is_this_driver => ObjectOwner::OtherDriver,
             (None, _) => ObjectOwner::ThisProcess,
@@ -160,9 +160,9 @@ mod tests {
     use super::*;
     use crate::volumes::driver_info::ManagedScope;
 
-    const OURS: &str = "loop.csi.internal";
+    const DRIVER_NAME: &str = "loop.csi.internal";
 
-    fn owner(driver: &DriverInfo, object: Value) -> ObjectOwner {
+    fn owner_of_object(driver: &DriverInfo, object: Value) -> ObjectOwner {
         let of = |is_ours| if is_ours { ThisProcess } else { OtherDriver };
         match object["kind"].as_str().unwrap() {
             "PersistentVolume" => driver.owner_of_pv(&from_value(object).unwrap()),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn which_in_tree_volumes_are_deleted() {
+    fn an_in_tree_pv_may_be_deleted_only_if_provisioned_by_our_plugin_or_migrated_to_our_driver() {
         let (name, scope) =
             ("ebs.csi.aws.com".into(), ManagedScope::Cluster { has_topology: true });
         let driver = DriverInfo { name, scope, ..DriverInfo::example() };
@@ -206,27 +206,29 @@ mod tests {
     }
 
     #[test]
-    fn own_and_foreign_objects() {
+    fn the_owner_of_each_kind_of_object_depends_on_its_driver_and_node() {
         let [key, old_key] = PROVISIONER_ANNOTATIONS;
         let claim = |it| json!({"kind": "PersistentVolumeClaim", "metadata": {"annotations": it}});
         let volume = |spec| json!({"kind": "PersistentVolume", "spec": spec});
         let on = |terms| {
             let affinity = json!({"required": {"nodeSelectorTerms": terms}});
-            volume(json!({"csi": {"driver": OURS}, "nodeAffinity": affinity}))
+            volume(json!({"csi": {"driver": DRIVER_NAME}, "nodeAffinity": affinity}))
         };
         let is = |key, value| json!({"key": key, "operator": "In", "values": ["other", value]});
         let (here, there) = (is("node", "node-1"), is("node", "node-2"));
         let content =
             |it, labels| json!({"kind": "", "driver": it, "metadata": {"labels": labels}});
         for (object, expected) in [
-            (claim(json!({key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
-            (claim(json!({old_key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
+            (claim(json!({key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
+            (claim(json!({old_key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
             (
-                claim(json!({key: "other", old_key: OURS, SELECTED_NODE_ANNOTATION: "node-1"})),
+                claim(
+                    json!({key: "other", old_key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"}),
+                ),
                 OtherDriver,
             ),
-            (claim(json!({key: OURS, SELECTED_NODE_ANNOTATION: "node-2"})), OtherNode),
-            (claim(json!({key: OURS})), UnspecifiedNode),
+            (claim(json!({key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-2"})), OtherNode),
+            (claim(json!({key: DRIVER_NAME})), UnspecifiedNode),
             (on(json!([{"matchExpressions": [here]}])), ThisProcess),
             (on(json!([{"matchExpressions": [there]}, {"matchExpressions": [here]}])), ThisProcess),
             (on(json!([])), OtherNode),
@@ -235,24 +237,28 @@ mod tests {
             (on(json!([{"matchExpressions": [here, is("rack", "r1")]}])), OtherNode),
             (on(json!([{"matchExpressions": [{"key": "node", "operator": "Exists"}]}])), OtherNode),
             (on(json!([{"matchExpressions": [here], "matchFields": [there]}])), OtherNode),
-            (volume(json!({"csi": {"driver": OURS}})), UnspecifiedNode),
+            (volume(json!({"csi": {"driver": DRIVER_NAME}})), UnspecifiedNode),
             (volume(json!({"csi": {"driver": "other"}})), OtherDriver),
             (volume(json!({"hostPath": {"path": "/data"}})), OtherDriver),
             (volume(json!({"awsElasticBlockStore": {"volumeID": "vol-1"}})), OtherDriver),
-            (content(OURS, json!({MANAGED_BY_LABEL: "node-1"})), ThisProcess),
-            (content(OURS, json!({MANAGED_BY_LABEL: "node-2"})), OtherNode),
-            (content(OURS, json!({})), UnspecifiedNode),
+            (content(DRIVER_NAME, json!({MANAGED_BY_LABEL: "node-1"})), ThisProcess),
+            (content(DRIVER_NAME, json!({MANAGED_BY_LABEL: "node-2"})), OtherNode),
+            (content(DRIVER_NAME, json!({})), UnspecifiedNode),
             (content("other", json!({MANAGED_BY_LABEL: "node-1"})), OtherDriver),
-            (json!({"kind": "StorageClass", "provisioner": OURS}), ThisProcess),
+            (json!({"kind": "StorageClass", "provisioner": DRIVER_NAME}), ThisProcess),
             (json!({"kind": "StorageClass", "provisioner": "other"}), OtherDriver),
-            (json!({"kind": "VolumeAttachment", "spec": {"attacher": OURS}}), ThisProcess),
+            (json!({"kind": "VolumeAttachment", "spec": {"attacher": DRIVER_NAME}}), ThisProcess),
             (json!({"kind": "VolumeAttachment", "spec": {"attacher": "other"}}), OtherDriver),
         ] {
-            assert_eq!(owner(&DriverInfo::example(), object.clone()), expected, "{object}");
+            assert_eq!(
+                owner_of_object(&DriverInfo::example(), object.clone()),
+                expected,
+                "{object}"
+            );
             let scope = ManagedScope::Cluster { has_topology: true };
             let central = DriverInfo { scope, ..DriverInfo::example() };
             let expected = if expected == OtherDriver { OtherDriver } else { ThisProcess };
-            assert_eq!(owner(&central, object.clone()), expected, "{object}");
+            assert_eq!(owner_of_object(&central, object.clone()), expected, "{object}");
         }
     }
 }

@@ -11,8 +11,8 @@ use crate::api::objects::Api;
 use crate::api::well_known_names::RESERVED_PARAMETER_PREFIX;
 use crate::volumes::parameters::find_unknown_parameter;
 
-const MAX_NAMESPACE: usize = 63;
-const MAX_NAME: usize = 253;
+const MAX_NAMESPACE_LENGTH: usize = 63;
+const MAX_SECRET_NAME_LENGTH: usize = 253;
 
 /// The secrets of a volume, by what they are for.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
@@ -59,7 +59,8 @@ impl VolumeSecretRefs {
         if !parameters.keys().any(|key| key.contains("secret-") || key.contains("Secret")) {
             return Ok(Self::default());
         }
-        let find = |purpose, old_name| reference(parameters, purpose, old_name, values);
+        let find =
+            |purpose, old_name| secret_ref_for_purpose(parameters, purpose, old_name, values);
         Ok(Self {
             provisioner: provisioner_secret_ref(parameters, values)?,
             controller_publish: find("controller-publish", Some("csiControllerPublishSecret"))?,
@@ -77,7 +78,7 @@ pub(crate) fn provisioner_secret_ref(
     parameters: &BTreeMap<String, String>,
     values: &PlaceholderValues<'_>,
 ) -> Result<Option<SecretReference>, String> {
-    reference(parameters, "provisioner", Some("csiProvisionerSecret"), values)
+    secret_ref_for_purpose(parameters, "provisioner", Some("csiProvisionerSecret"), values)
 }
 
 /// The secret that two annotations name.
@@ -113,7 +114,7 @@ pub(crate) async fn read_secret(
 }
 
 /// The secret for one purpose, or else the one for all.
-fn reference(
+fn secret_ref_for_purpose(
     parameters: &BTreeMap<String, String>,
     purpose: &str,
     old_name: Option<&str>,
@@ -129,8 +130,8 @@ fn reference(
         }
     });
     let [name, namespace] = keys;
-    let found = match both(parameters, [name?, namespace?])? {
-        None => both(
+    let found = match find_secret_templates(parameters, [name?, namespace?])? {
+        None => find_secret_templates(
             parameters,
             ["name", "namespace"].map(|it| [RESERVED_PARAMETER_PREFIX, "secret-", it].concat()),
         )?,
@@ -150,7 +151,11 @@ fn reference(
             values.pvc_annotations.get(key).map(String::as_str)
         }),
     };
-    resolve(expand(name, for_name)?, expand(namespace, for_namespace)?).map(Some)
+    validated_secret_ref(
+        expand_placeholders(name, for_name)?,
+        expand_placeholders(namespace, for_namespace)?,
+    )
+    .map(Some)
 }
 
 /// The secret with which a driver looks for a snapshot or a group, from the parameters of its class.
@@ -161,12 +166,13 @@ pub(crate) fn snapshot_lookup_secret_ref(
 ) -> Result<Option<SecretReference>, String> {
     let keys =
         ["name", "namespace"].map(|it| format!("{RESERVED_PARAMETER_PREFIX}{purpose}-secret-{it}"));
-    let Some((name, namespace)) = both(parameters, keys)? else { return Ok(None) };
+    let Some((name, namespace)) = find_secret_templates(parameters, keys)? else { return Ok(None) };
     let value = |key: &str| (key == placeholder).then_some(content);
-    resolve(expand(name, value)?, expand(namespace, value)?).map(Some)
+    validated_secret_ref(expand_placeholders(name, value)?, expand_placeholders(namespace, value)?)
+        .map(Some)
 }
 
-fn both(
+fn find_secret_templates(
     parameters: &BTreeMap<String, String>,
     keys: [String; 2],
 ) -> Result<Option<(&String, &String)>, String> {
@@ -177,18 +183,21 @@ fn both(
     }
 }
 
-fn resolve(name: String, namespace: String) -> Result<SecretReference, String> {
-    if !is_label(&namespace) || namespace.len() > MAX_NAMESPACE {
+fn validated_secret_ref(name: String, namespace: String) -> Result<SecretReference, String> {
+    if !is_dns_label(&namespace) || namespace.len() > MAX_NAMESPACE_LENGTH {
         return Err(format!("invalid namespace {namespace:?} of a secret"));
     }
-    if !name.split('.').all(is_label) || name.len() > MAX_NAME {
+    if !name.split('.').all(is_dns_label) || name.len() > MAX_SECRET_NAME_LENGTH {
         return Err(format!("invalid name {name:?} of a secret"));
     }
     Ok(SecretReference { name: Some(name), namespace: Some(namespace) })
 }
 
 /// Replaces `${key}` and `$key`.
-fn expand<'a>(template: &str, value: impl Fn(&str) -> Option<&'a str>) -> Result<String, String> {
+fn expand_placeholders<'a>(
+    template: &str,
+    value: impl Fn(&str) -> Option<&'a str>,
+) -> Result<String, String> {
     let mut text = String::new();
     let mut rest = template;
     while let Some((before, after)) = rest.split_once('$') {
@@ -210,7 +219,7 @@ fn expand<'a>(template: &str, value: impl Fn(&str) -> Option<&'a str>) -> Result
 }
 
 /// Whether the API server takes a text as a namespace, or as a part of a name.
-fn is_label(text: &str) -> bool {
+fn is_dns_label(text: &str) -> bool {
     let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let (first, last) = (text.bytes().next(), text.bytes().next_back());
     first.is_some_and(is_letter)
@@ -224,7 +233,7 @@ mod tests {
 
     use super::*;
 
-    fn provisioner(parameters: Value) -> Result<String, String> {
+    fn provisioner_secret_of(parameters: Value) -> Result<String, String> {
         let annotations = [("acme.io/secret".to_owned(), "gold".to_owned())].into();
         let values = PlaceholderValues {
             pv_name: "pvc-f0e1",
@@ -239,7 +248,7 @@ mod tests {
 
     /// Most values are those of external-provisioner's own test.
     #[test]
-    fn references() {
+    fn storage_class_parameters_resolve_to_a_secret_and_invalid_parameters_are_rejected() {
         let name = "csi.storage.k8s.io/provisioner-secret-name";
         let namespace = "csi.storage.k8s.io/provisioner-secret-namespace";
         for (parameters, expected) in [
@@ -263,7 +272,11 @@ mod tests {
                 "pvc-f0e1/gold",
             ),
         ] {
-            assert_eq!(provisioner(parameters.clone()).as_deref(), Ok(expected), "{parameters}");
+            assert_eq!(
+                provisioner_secret_of(parameters.clone()).as_deref(),
+                Ok(expected),
+                "{parameters}"
+            );
         }
         for (parameters, expected) in [
             (json!({name: "a"}), "the class needs both"),
@@ -287,7 +300,7 @@ mod tests {
                 "unknown value",
             ),
         ] {
-            let error = provisioner(parameters.clone()).unwrap_err();
+            let error = provisioner_secret_of(parameters.clone()).unwrap_err();
             assert!(error.starts_with(expected), "{parameters}: {error}");
         }
     }

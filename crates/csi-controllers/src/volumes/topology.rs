@@ -21,7 +21,7 @@ use crate::api::pagination;
 use crate::volumes::driver_info::DriverInfo;
 
 /// Many claims often come together, and nodes seldom change.
-const CACHE_TIME: Duration = Duration::from_secs(10);
+const NODE_CACHE_MAX_AGE: Duration = Duration::from_secs(10);
 
 /// Labels that a place has in common with a node.
 type TopologySegments = BTreeMap<String, String>;
@@ -53,7 +53,7 @@ struct NodeLocation {
 
 impl NodeLocation {
     /// Its place by these keys. None if the driver has not registered them all here.
-    fn segments(&self, keys: &BTreeSet<String>) -> Option<TopologySegments> {
+    fn segments_for_keys(&self, keys: &BTreeSet<String>) -> Option<TopologySegments> {
         if !keys.is_subset(&self.keys) {
             return None;
         }
@@ -62,7 +62,7 @@ impl NodeLocation {
 }
 
 /// Some drivers declare a topology and have none by default. Their charts set such a flag.
-const IF_NEVER: &str = "if it never reports one, set --feature-gates=Topology=false";
+const NO_TOPOLOGY_HINT: &str = "if it never reports one, set --feature-gates=Topology=false";
 
 /// What a volume is for.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +79,7 @@ pub(crate) struct TopologyRequest<'a> {
 
 impl TopologyRequest<'_> {
     /// Chooses the places. None if they do not matter.
-    fn choose(
+    fn requirements_among(
         self,
         locations: &[NodeLocation],
     ) -> Result<Option<AccessibilityRequirements>, String> {
@@ -88,22 +88,23 @@ impl TopologyRequest<'_> {
             Some(name) => {
                 let location = locations.iter().find(|it| it.node == name && !it.keys.is_empty());
                 let location = location.ok_or_else(|| {
-                    format!("the driver has no topology on node {name} yet; {IF_NEVER}")
+                    format!("the driver has no topology on node {name} yet; {NO_TOPOLOGY_HINT}")
                 })?;
-                let segments = location.segments(&location.keys).ok_or_else(|| {
+                let segments = location.segments_for_keys(&location.keys).ok_or_else(|| {
                     format!("node {name} lacks one of the labels {:?}", location.keys)
                 })?;
                 Some((&location.keys, segments))
             }
         };
         let places = |keys: &BTreeSet<String>| -> Vec<_> {
-            locations.iter().filter_map(|it| it.segments(keys)).collect()
+            locations.iter().filter_map(|it| it.segments_for_keys(keys)).collect()
         };
-        let allowed: BTreeSet<_> = self.allowed_topologies.iter().flat_map(combinations).collect();
+        let allowed: BTreeSet<_> =
+            self.allowed_topologies.iter().flat_map(topologies_of_term).collect();
         let allowed: BTreeSet<_> = match &node {
             Some((_, node)) if self.is_strict => {
                 if !self.allowed_topologies.is_empty()
-                    && !allowed.iter().any(|place| is_part(place, node))
+                    && !allowed.iter().any(|place| topology_contains_node(place, node))
                 {
                     return Err("the StorageClass does not allow volumes on this node".to_owned());
                 }
@@ -119,7 +120,7 @@ impl TopologyRequest<'_> {
                     keys.into_iter().filter(|keys| !keys.is_empty()).flat_map(places).collect();
                 if places.is_empty() {
                     return Err(format!(
-                        "the driver has no topology on any node yet; {IF_NEVER} or \
+                        "the driver has no topology on any node yet; {NO_TOPOLOGY_HINT} or \
                          --immediate-topology=false"
                     ));
                 }
@@ -136,9 +137,9 @@ impl TopologyRequest<'_> {
         let first = match &node {
             Some((_, node)) => preferred
                 .iter()
-                .position(|place| is_part(place, node))
+                .position(|place| topology_contains_node(place, node))
                 .ok_or("the StorageClass does not allow volumes on this node")?,
-            None => spread(self.pvc_name) as usize % preferred.len(),
+            None => spreading_hash(self.pvc_name) as usize % preferred.len(),
         };
         preferred.rotate_left(first);
         Ok(Some(AccessibilityRequirements { allowed, preferred }))
@@ -152,19 +153,22 @@ pub(crate) fn check_allowed_topologies(
 ) -> Result<(), String> {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     if terms.is_empty()
-        || terms.iter().flat_map(combinations).any(|it| is_part(&it, &node.segments))
+        || terms
+            .iter()
+            .flat_map(topologies_of_term)
+            .any(|it| topology_contains_node(&it, &node.segments))
     {
         return Ok(());
     }
     Err("the StorageClass does not allow volumes on this node".to_owned())
 }
 
-fn is_part(place: &TopologySegments, node: &TopologySegments) -> bool {
+fn topology_contains_node(place: &TopologySegments, node: &TopologySegments) -> bool {
     place.iter().all(|(key, value)| node.get(key) == Some(value))
 }
 
 /// Each combination of the values that a StorageClass allows.
-fn combinations(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
+fn topologies_of_term(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
     let expressions = term.match_label_expressions.iter().flatten();
     let all = expressions.fold(vec![TopologySegments::new()], |places, expression| {
         let with = |place: &TopologySegments, value: &String| {
@@ -184,7 +188,7 @@ fn combinations(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
 ///
 /// Their claims are called `claim-set-0`, `claim-set-1` and so on. external-provisioner has the same
 /// numbers.
-fn spread(claim: &str) -> u32 {
+fn spreading_hash(claim: &str) -> u32 {
     let numbered =
         claim.rsplit_once('-').and_then(|(set, number)| Some((set, number.parse().ok()?)));
     let (name, number): (_, u32) = match numbered {
@@ -217,15 +221,15 @@ impl NodeLocationCache {
         client: &Client,
         driver: &DriverInfo,
     ) -> Result<Vec<Topology>, ReconcileError> {
-        let locations = self.all(client, driver).await?;
+        let locations = self.all_locations(client, driver).await?;
         let known = locations.iter().filter(|it| !it.keys.is_empty());
-        let places: BTreeSet<_> = known.filter_map(|it| it.segments(&it.keys)).collect();
+        let places: BTreeSet<_> = known.filter_map(|it| it.segments_for_keys(&it.keys)).collect();
         Ok(places.into_iter().map(|segments| Topology { segments }).collect())
     }
 
     /// Whether a CSINode says nothing new.
     pub(crate) fn is_csi_node_unchanged(&self, node: &CSINode, driver: &DriverInfo) -> bool {
-        let (new, known) = (location(None, node, driver), self.known.try_lock());
+        let (new, known) = (node_location(None, node, driver), self.known.try_lock());
         let mut all = known.iter().flat_map(|it| it.iter()).flat_map(|(_, all)| all.iter());
         all.any(|it| Some(&it.node) == node.metadata.name.as_ref() && it.keys == new.keys)
     }
@@ -238,7 +242,7 @@ impl NodeLocationCache {
         request: TopologyRequest<'_>,
     ) -> Result<Option<AccessibilityRequirements>, ReconcileError> {
         if (request.selected_node.is_none() || !request.is_strict)
-            && let places = request.choose(&self.all(client, driver).await?)
+            && let places = request.requirements_among(&self.all_locations(client, driver).await?)
             && (places.is_ok() || request.selected_node.is_none())
         {
             return Ok(places?);
@@ -249,16 +253,16 @@ impl NodeLocationCache {
         let drivers = Api::<CSINode>::all(client.clone()).get_opt(name).await?;
         let own = node
             .zip(drivers)
-            .map(|(node, drivers)| location(node.metadata.labels, &drivers, driver));
-        let places = request.choose(own.as_slice())?;
+            .map(|(node, drivers)| node_location(node.metadata.labels, &drivers, driver));
+        let places = request.requirements_among(own.as_slice())?;
         if request.is_strict {
             return Ok(places);
         }
         self.invalidate();
-        Ok(request.choose(&self.all(client, driver).await?)?)
+        Ok(request.requirements_among(&self.all_locations(client, driver).await?)?)
     }
 
-    async fn all(
+    async fn all_locations(
         &self,
         client: &Client,
         driver: &DriverInfo,
@@ -269,7 +273,7 @@ impl NodeLocationCache {
         let mut known = self.known.lock().await;
         if !self.are_old.swap(false, Ordering::Relaxed)
             && let Some((time, locations)) = &*known
-            && time.elapsed() < CACHE_TIME
+            && time.elapsed() < NODE_CACHE_MAX_AGE
         {
             return Ok(Arc::clone(locations));
         }
@@ -281,7 +285,7 @@ impl NodeLocationCache {
         .await?;
         pagination::for_each_object(&drivers, ListParams::default(), |drivers| {
             let node = labels.remove(&drivers.name_any());
-            locations.extend(node.map(|node| location(node, &drivers, driver)));
+            locations.extend(node.map(|node| node_location(node, &drivers, driver)));
         })
         .await?;
         let locations: Arc<[_]> = locations.into();
@@ -290,7 +294,7 @@ impl NodeLocationCache {
     }
 }
 
-fn location(
+fn node_location(
     labels: Option<TopologySegments>,
     drivers: &CSINode,
     driver: &DriverInfo,
@@ -313,7 +317,7 @@ mod tests {
     use super::*;
 
     /// Nodes as `name zone rack`. A dash says that the driver does not use the label.
-    fn locations(nodes: &[&str]) -> Vec<NodeLocation> {
+    fn parse_locations(nodes: &[&str]) -> Vec<NodeLocation> {
         let location = |text: &&str| {
             let words: Vec<_> = text.split(' ').collect();
             let labels =
@@ -326,13 +330,13 @@ mod tests {
         nodes.iter().map(location).collect()
     }
 
-    fn text(places: &[TopologySegments]) -> String {
+    fn format_topologies(places: &[TopologySegments]) -> String {
         let place =
             |it: &TopologySegments| it.values().rev().cloned().collect::<Vec<_>>().join("/");
         places.iter().map(place).collect::<Vec<_>>().join(" ")
     }
 
-    fn choose(
+    fn describe_requirements(
         node: Option<&str>,
         allowed: Value,
         is_strict: bool,
@@ -346,12 +350,16 @@ mod tests {
             is_strict,
             uses_immediate_topology: true,
         };
-        let places = wanted.choose(&locations(nodes))?.unwrap_or_default();
-        Ok(format!("{}, first {}", text(&places.allowed), text(&places.preferred[..1])))
+        let places = wanted.requirements_among(&parse_locations(nodes))?.unwrap_or_default();
+        Ok(format!(
+            "{}, first {}",
+            format_topologies(&places.allowed),
+            format_topologies(&places.preferred[..1])
+        ))
     }
 
     #[test]
-    fn places() {
+    fn the_selected_node_is_preferred_and_strict_topology_allows_only_its_topology() {
         let allow = |values: Value| {
             let expression =
                 |(key, values): (&String, &Value)| json!({"key": key, "values": values});
@@ -385,30 +393,30 @@ mod tests {
                 ),
             ),
         ] {
-            let found = choose(node, allowed.clone(), is_strict, &nodes);
+            let found = describe_requirements(node, allowed.clone(), is_strict, &nodes);
             let expected = expected.map(str::to_owned).map_err(str::to_owned);
             assert_eq!(found, expected, "{node:?} {allowed} {is_strict}");
         }
     }
 
     #[test]
-    fn claims_without_a_node() {
+    fn a_pvc_without_a_selected_node_may_use_all_topologies_and_fails_if_none_exist() {
         // One half of the cluster says less about where it is.
         let nodes = ["a z1 r1", "b z2 -", "c - -"];
-        let found = choose(None, json!([]), false, &nodes).unwrap();
+        let found = describe_requirements(None, json!([]), false, &nodes).unwrap();
         assert!(found.starts_with("z1 z2 z1/r1, first "), "{found}");
-        let error = choose(None, json!([]), false, &["c - -"]).unwrap_err();
+        let error = describe_requirements(None, json!([]), false, &["c - -"]).unwrap_err();
         assert!(error.starts_with("the driver has no topology on any node yet"), "{error}");
         assert!(error.ends_with("Topology=false or --immediate-topology=false"), "{error}");
     }
 
     #[test]
-    fn volumes_of_a_stateful_set_are_spread() {
-        assert_eq!(spread("data-web-1"), spread("logs-web-1"));
-        assert_eq!(spread("data-web-2"), spread("data-web-1") + 1);
-        assert_eq!(spread("web-2"), spread("data-web-2"));
-        assert_eq!(spread("web"), spread("web-0"));
+    fn pvcs_of_one_pod_share_a_hash_and_stateful_set_replicas_get_consecutive_hashes() {
+        assert_eq!(spreading_hash("data-web-1"), spreading_hash("logs-web-1"));
+        assert_eq!(spreading_hash("data-web-2"), spreading_hash("data-web-1") + 1);
+        assert_eq!(spreading_hash("web-2"), spreading_hash("data-web-2"));
+        assert_eq!(spreading_hash("web"), spreading_hash("web-0"));
         // FNV-1 of "a"
-        assert_eq!(spread("a"), 0x050c_5d7e);
+        assert_eq!(spreading_hash("a"), 0x050c_5d7e);
     }
 }

@@ -11,25 +11,28 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::config::resolved::ResolvedConfig;
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const API_SERVER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Finds the object that is some levels above a pod: 1 for its StatefulSet or ReplicaSet, 2 for the
 /// Deployment. Without a number, it is the pod, if its UID is known.
-pub(super) async fn find(
+pub(super) async fn find_owner(
     client: &Client,
     namespace: &str,
     config: &ResolvedConfig,
 ) -> Option<OwnerReference> {
-    let (pod, levels) = (pod(config), config.capacity_owner_level);
+    let (pod, levels) = (pod_reference(config), config.capacity_owner_level);
     let Some(levels) = levels else { return pod.filter(|pod| !pod.uid.is_empty()) };
     let Some(pod) = pod else {
         tracing::warn!("the CSIStorageCapacity objects get no owner: $POD_NAME is not set");
         return None;
     };
     loop {
-        match climb(client, namespace, pod.clone(), levels).await.map_err(ReconcileError::from) {
+        match find_ancestor(client, namespace, pod.clone(), levels)
+            .await
+            .map_err(ReconcileError::from)
+        {
             Ok(owner) => return owner,
-            Err(ReconcileError::ApiServerUnavailable(_)) => sleep(RETRY_INTERVAL).await,
+            Err(ReconcileError::ApiServerUnavailable(_)) => sleep(API_SERVER_RETRY_INTERVAL).await,
             Err(error) => {
                 tracing::warn!("cannot find the owner for the CSIStorageCapacity objects: {error}");
                 return None;
@@ -39,7 +42,7 @@ pub(super) async fn find(
 }
 
 /// The pod of the driver. Its UID is empty if it is not set.
-fn pod(config: &ResolvedConfig) -> Option<OwnerReference> {
+fn pod_reference(config: &ResolvedConfig) -> Option<OwnerReference> {
     Some(OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
@@ -50,17 +53,18 @@ fn pod(config: &ResolvedConfig) -> Option<OwnerReference> {
     })
 }
 
-async fn climb(
+async fn find_ancestor(
     client: &Client,
     namespace: &str,
     mut owner: OwnerReference,
     levels: u32,
 ) -> kube::Result<Option<OwnerReference>> {
     if levels == 0 {
-        owner.uid = get(client, namespace, &owner).await?.uid().unwrap_or_default();
+        owner.uid =
+            read_referenced_object(client, namespace, &owner).await?.uid().unwrap_or_default();
     }
     for _ in 0..levels {
-        let object = get(client, namespace, &owner).await?;
+        let object = read_referenced_object(client, namespace, &owner).await?;
         let controller = object.owner_references().iter().find(|it| it.controller == Some(true));
         let Some(controller) = controller.cloned() else { return Ok(None) };
         owner = OwnerReference { block_owner_deletion: None, ..controller };
@@ -68,7 +72,7 @@ async fn climb(
     Ok(Some(owner))
 }
 
-async fn get(
+async fn read_referenced_object(
     client: &Client,
     namespace: &str,
     owner: &OwnerReference,

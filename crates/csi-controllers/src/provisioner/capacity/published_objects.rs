@@ -37,7 +37,7 @@ struct PublishedCapacity {
 
 impl<'a> PublishedCapacities<'a> {
     /// Reads the objects of this driver or node. Without an `owner`, they keep the one that they have.
-    pub(super) async fn read(
+    pub(super) async fn read_from_api(
         api: &'a Api<CSIStorageCapacity>,
         driver: &'a DriverInfo,
         owner: Option<&'a OwnerReference>,
@@ -47,7 +47,7 @@ impl<'a> PublishedCapacities<'a> {
             api,
             ListParams::default().labels(&driver.ownership_selector()),
             |object| {
-                let twin = objects.remember(object);
+                let twin = objects.record_object(object);
                 objects.stale.extend(twin.map(|it| it.name));
             },
         )
@@ -55,19 +55,19 @@ impl<'a> PublishedCapacities<'a> {
         Ok(objects)
     }
 
-    pub(super) fn has(&self, subject: &CapacityKey) -> bool {
+    pub(super) fn contains(&self, subject: &CapacityKey) -> bool {
         self.known.contains_key(subject)
     }
 
     /// Whether there are exactly the objects that we know, in the same versions.
-    pub(super) fn have(&self, versions: &WatchIndex<String>) -> bool {
+    pub(super) fn matches_watch(&self, versions: &WatchIndex<String>) -> bool {
         versions.is_complete()
             && versions.values().len() == self.known.len()
             && self.known.values().all(|it| versions.get(&it.name) == it.version)
     }
 
     /// Deletes all others.
-    pub(super) async fn retain(
+    pub(super) async fn delete_unwanted(
         &mut self,
         is_wanted: impl Fn(&CapacityKey) -> bool,
     ) -> Result<(), ReconcileError> {
@@ -78,7 +78,7 @@ impl<'a> PublishedCapacities<'a> {
         Ok(())
     }
 
-    pub(super) async fn set(
+    pub(super) async fn publish(
         &mut self,
         subject: &CapacityKey,
         free: GetCapacityResponse,
@@ -102,7 +102,7 @@ impl<'a> PublishedCapacities<'a> {
             Some(name) => self.api.replace(name, &object).await?,
             None => self.api.create(&object).await?,
         };
-        self.remember(written);
+        self.record_object(written);
         Ok(())
     }
 
@@ -121,7 +121,7 @@ impl<'a> PublishedCapacities<'a> {
     }
 
     /// Returns what was known about the same subject.
-    fn remember(&mut self, object: CSIStorageCapacity) -> Option<PublishedCapacity> {
+    fn record_object(&mut self, object: CSIStorageCapacity) -> Option<PublishedCapacity> {
         let known = PublishedCapacity {
             name: object.name_any(),
             version: object.resource_version(),

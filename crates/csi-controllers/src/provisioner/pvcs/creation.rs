@@ -25,7 +25,7 @@ use crate::volumes::{csi_conversion, secrets};
 
 impl PvcReconciler {
     /// Returns whether the PVC has a new volume. Otherwise another node takes care of it.
-    pub(super) async fn create(
+    pub(super) async fn create_volume(
         &self,
         request: &Arc<ProvisioningRequest>,
     ) -> Result<bool, ReconcileError> {
@@ -33,27 +33,31 @@ impl PvcReconciler {
             client, driver_client, driver, config, events, driver_watch, ..
         } = &self.context;
         driver_watch.check_ready()?;
-        let mut call = request.to_csi(driver, config)?;
+        let mut call = request.to_create_volume_request(driver, config)?;
         let secrets = secrets::read_secret(client, request.secrets.provisioner.as_ref()).await;
         call.secrets = secrets
             .inspect_err(|error| call_tracking::record_secret_failure("CreateVolume", error))?;
-        let id = request.id();
-        let is_retry = self.unfinished.has(&id);
+        let id = request.pvc_id();
+        let is_retry = self.unfinished.contains(&id);
         self.bypass_cache(&id);
-        self.protection.begin(request).await?;
+        self.protection.begin_request(request).await?;
         let place = driver.local_node().map(|node| format!(" on node {}", node.name));
         let note = format!("Creating a volume{}", place.unwrap_or_default());
         events.emit_normal(request.claim.clone(), "Provisioning", &note);
         call_tracking::set_call_copies_data(request.source.is_some());
         match driver_client.call(driver_client.controller().create_volume(call)).await {
-            Ok(response) => Box::pin(self.save(request, response.volume.unwrap_or_default())).await,
-            Err(error) => Box::pin(self.recover(request, error, is_retry)).await.map(|()| false),
+            Ok(response) => {
+                Box::pin(self.save_as_pv(request, response.volume.unwrap_or_default())).await
+            }
+            Err(error) => {
+                Box::pin(self.handle_create_error(request, error, is_retry)).await.map(|()| false)
+            }
         }
     }
 
     /// Decides where to try again. Fails unless the PVC has moved to the node of its source, or no
     /// longer needs this volume.
-    async fn recover(
+    async fn handle_create_error(
         &self,
         request: &ProvisioningRequest,
         error: ReconcileError,
@@ -61,34 +65,43 @@ impl PvcReconciler {
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, config, events, capacity_changes, .. } =
             &self.context;
-        let (id, node) = (request.id(), request.node.as_deref().filter(|_| driver.has_topology()));
-        let outcome =
-            CreateErrorOutcome::of(error.grpc_code().unwrap_or(Code::Unknown), node.is_some());
-        if outcome == CreateErrorOutcome::Uncertain {
+        let (id, node) =
+            (request.pvc_id(), request.node.as_deref().filter(|_| driver.has_topology()));
+        let outcome = CreateErrorOutcome::from_code(
+            error.grpc_code().unwrap_or(Code::Unknown),
+            node.is_some(),
+        );
+        if outcome == CreateErrorOutcome::Unknown {
             return Err(format!("{error} (retrying)").into());
         }
         // Many drivers return a final error although an earlier call has created the volume.
-        if is_retry && request.earlier.is_empty() && self.unfinished.state(&id) >= PvcState::Deleted
+        if is_retry
+            && request.earlier.is_empty()
+            && self.unfinished.pvc_state(&id) >= PvcState::Deleted
         {
             let reason =
                 format!("its PVC no longer needs it, and CreateVolume now returns {error}");
             return self.report_leak(request, None, &reason).await;
         }
-        self.protection.abandon(request).await?;
+        self.protection.abandon_request(request).await?;
         if outcome == CreateErrorOutcome::NoSpace {
             capacity_changes.add(CapacityChange::StorageClass(request.class.name_any()));
         }
         // The driver was asked first, because some can copy from other nodes.
         let is_elsewhere = error
             .grpc_code()
-            .is_some_and(|it| may_mean_elsewhere(it, driver.local_node().is_some()));
-        let source_node =
-            match request.source.as_ref().filter(|_| is_elsewhere && driver.has_topology()) {
-                Some(source) => {
-                    source_node::find(&self.context, source, &request.class, node).await
-                }
-                None => Ok(None),
-            };
+            .is_some_and(|it| may_mean_source_on_other_node(it, driver.local_node().is_some()));
+        let source_node = match request
+            .source
+            .as_ref()
+            .filter(|_| is_elsewhere && driver.has_topology())
+        {
+            Some(source) => {
+                source_node::find_usable_source_node(&self.context, source, &request.class, node)
+                    .await
+            }
+            None => Ok(None),
+        };
         // The scheduler cannot help a driver that copies only on the node of the source. One that was
         // written for external-provisioner may copy anywhere.
         let mut can_leave = config.node_deployment;
@@ -102,7 +115,7 @@ impl PvcReconciler {
                 format!("{error} (on node {source_node}, which has the source)")
             }
             Ok(Some(source_node)) => {
-                selected_node::select(client, &id, node, Some(&source_node)).await?;
+                selected_node::change_selected_node(client, &id, node, Some(&source_node)).await?;
                 let note = format!(
                     "The source is on node {source_node}, so the volume and its pods have to be there"
                 );
@@ -116,13 +129,13 @@ impl PvcReconciler {
             Err(why) => format!("{error} (cannot use the node of the source: {why})"),
         };
         match node.filter(|_| can_leave && outcome == CreateErrorOutcome::NoSpace) {
-            Some(node) => Err(selected_node::reschedule(client, &id, node, reason).await),
+            Some(node) => Err(selected_node::reschedule_pvc(client, &id, node, reason).await),
             None => Err(reason.into()),
         }
     }
 
     /// Saves a new volume in the API server, where Kubernetes binds it to the PVC.
-    pub(super) async fn save(
+    pub(super) async fn save_as_pv(
         &self,
         request: &Arc<ProvisioningRequest>,
         created: Volume,
@@ -130,26 +143,27 @@ impl PvcReconciler {
         let ControllerContext { client, driver, events, capacity_changes, .. } = &self.context;
         let (name, id) = (&request.name, created.volume_id.clone());
         // An operator may have bound the PVC to this volume during the call.
-        let claim = request.id();
-        let state = self.unfinished.state(&claim);
+        let claim = request.pvc_id();
+        let state = self.unfinished.pvc_state(&claim);
         if state == PvcState::Bound {
-            return self.settle(request, id).await.map(|()| false);
+            return self.finish_with_existing_pv(request, id).await.map(|()| false);
         }
         // The new PV would delete the volume. A node never knows whether its watch has shown all PVs.
         if state == PvcState::Deleted
             && driver.local_node().is_some()
-            && let Some(other) = pv_references::find(&self.context, &id).await?.first()
+            && let Some(other) =
+                pv_references::list_pvs_of_volume(&self.context, &id).await?.first()
         {
             let reason = format!("its PVC was deleted, and PV {} refers to it", other.name_any());
             return self.report_leak(request, Some(&id), &reason).await.map(|()| false);
         }
-        let volume = match self.new_pv(request, created.clone()) {
+        let volume = match self.build_pv(request, created.clone()) {
             Ok(volume) => volume,
-            Err(reason) if id.is_empty() || self.saved(name).await?.is_some() => {
+            Err(reason) if id.is_empty() || self.read_pv(name).await?.is_some() => {
                 return Err(reason.into());
             }
             Err(reason) => {
-                self.discard(request, id)
+                self.delete_unused_volume(request, id)
                     .await
                     .map_err(|it| format!("{reason} (cannot delete it: {it})"))?;
                 return Err(reason.into());
@@ -162,13 +176,13 @@ impl PvcReconciler {
             created,
             ..ProvisioningRequest::clone(request)
         });
-        self.unfinished.add(may_have_pv).await?;
+        self.unfinished.save(may_have_pv).await?;
         match Api::<PersistentVolume>::all(client.clone()).create_without_parsing(volume).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 // This attempt has written no PV after all.
-                self.unfinished.add(Arc::clone(request)).await?;
-                return self.settle(request, id).await.map(|()| false);
+                self.unfinished.save(Arc::clone(request)).await?;
+                return self.finish_with_existing_pv(request, id).await.map(|()| false);
             }
             Err(error) => {
                 return Err(match ReconcileError::from_write_error(error) {
@@ -181,7 +195,7 @@ impl PvcReconciler {
                 });
             }
         }
-        self.protection.finish(request).await?;
+        self.protection.finish_request(request).await?;
         tracing::info!(volume = name, claim = %claim.key, "volume created");
         let note = format!("Successfully provisioned volume {name}");
         events.emit_normal(request.claim.clone(), "ProvisioningSucceeded", &note);
@@ -189,14 +203,14 @@ impl PvcReconciler {
     }
 
     /// Fails if the PVC cannot use the volume.
-    fn new_pv(
+    fn build_pv(
         &self,
         request: &ProvisioningRequest,
         created: Volume,
     ) -> Result<Box<PersistentVolume>, String> {
         let ControllerContext { driver, config, .. } = &self.context;
-        check(request, &created)?;
-        let mut volume = request.volume(driver, config, created);
+        check_created_volume(request, &created)?;
+        let mut volume = request.to_pv(driver, config, created);
         if let Some(kind) = driver.in_tree_plugin_named(&request.class.provisioner) {
             volume = kind.pv_from_csi(volume)?;
         }
@@ -205,31 +219,31 @@ impl PvcReconciler {
     }
 
     /// Ends a request whose PVC has a PV already.
-    async fn settle(
+    async fn finish_with_existing_pv(
         &self,
         request: &ProvisioningRequest,
         id: String,
     ) -> Result<(), ReconcileError> {
-        let Some(saved) = self.saved(&request.name).await? else {
-            if self.unfinished.state(&request.id()) != PvcState::Bound {
+        let Some(saved) = self.read_pv(&request.name).await? else {
+            if self.unfinished.pvc_state(&request.pvc_id()) != PvcState::Bound {
                 return Err(ReconcileError::Conflict);
             }
             return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
         };
         if self.context.driver.owner_of_pv(&saved) != ObjectOwner::OtherNode {
-            if !pv_references::refers_to(&self.context.driver, &saved, &id) {
+            if !pv_references::pv_refers_to_volume(&self.context.driver, &saved, &id) {
                 return self
                     .report_leak(request, Some(&id), "its PV refers to another volume")
                     .await;
             }
-            return self.protection.finish(request).await;
+            return self.protection.finish_request(request).await;
         }
         let claim = saved.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
         // With the same ID, it could be the same volume.
         if csi_conversion::csi_source(&saved)?.volume_handle != id
             && claim.is_some_and(|claim| claim.uid == request.claim.uid)
         {
-            return self.discard(request, id).await;
+            return self.delete_unused_volume(request, id).await;
         }
         self.report_leak(request, Some(&id), "its PV belongs to another node").await
     }
@@ -251,19 +265,19 @@ impl PvcReconciler {
             request.name
         );
         events.report_leak(request.claim.clone(), &text);
-        self.protection.finish(request).await
+        self.protection.finish_request(request).await
     }
 
     /// Deletes a volume, unless it may have had a PV. After a failure, the request is still
     /// unfinished, so the next attempt gets the volume again.
-    async fn discard(
+    async fn delete_unused_volume(
         &self,
         request: &ProvisioningRequest,
         volume_id: String,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver_client, .. } = &self.context;
         if !request.never_had_pv
-            || !pv_references::find(&self.context, &volume_id).await?.is_empty()
+            || !pv_references::list_pvs_of_volume(&self.context, &volume_id).await?.is_empty()
         {
             return self.report_leak(request, Some(&volume_id), "its PVC cannot use it").await;
         }
@@ -276,12 +290,12 @@ impl PvcReconciler {
             )
             .await?;
         tracing::info!(volume = request.name, "unused volume deleted");
-        self.protection.abandon(request).await
+        self.protection.abandon_request(request).await
     }
 }
 
 /// Fails if a new volume is not what the PVC asks for.
-fn check(request: &ProvisioningRequest, created: &Volume) -> Result<(), String> {
+fn check_created_volume(request: &ProvisioningRequest, created: &Volume) -> Result<(), String> {
     let (size, wanted) = (created.capacity_bytes, requested_bytes(&request.spec)?);
     if size != 0 && size < wanted {
         return Err(format!("the volume has {size} bytes instead of {wanted}"));
@@ -296,7 +310,7 @@ fn check(request: &ProvisioningRequest, created: &Volume) -> Result<(), String> 
 
 /// Whether drivers return this code for a source that is on another node. A moved PVC binds its pod to
 /// that node, so an error that may pass is not enough.
-fn may_mean_elsewhere(code: Code, is_on_node: bool) -> bool {
+fn may_mean_source_on_other_node(code: Code, is_on_node: bool) -> bool {
     match code {
         Code::NotFound | Code::InvalidArgument => true,
         // For a driver that manages all nodes, the selected one may just be full.
@@ -309,7 +323,7 @@ fn may_mean_elsewhere(code: Code, is_on_node: bool) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CreateErrorOutcome {
     /// The volume may have been created, or still be.
-    Uncertain,
+    Unknown,
     /// There is no volume. The next attempt may succeed, also after INVALID_ARGUMENT: some drivers
     /// return that code for a wrong key in a Secret.
     Failed,
@@ -318,11 +332,11 @@ enum CreateErrorOutcome {
 }
 
 impl CreateErrorOutcome {
-    fn of(code: Code, can_move: bool) -> Self {
+    fn from_code(code: Code, can_move: bool) -> Self {
         match code {
             Code::ResourceExhausted if can_move => Self::NoSpace,
             Code::ResourceExhausted => Self::Failed,
-            code if UNKNOWN_OUTCOME_CODES.contains(&code) => Self::Uncertain,
+            code if UNKNOWN_OUTCOME_CODES.contains(&code) => Self::Unknown,
             _ => Self::Failed,
         }
     }
@@ -335,12 +349,12 @@ mod tests {
 
     /// The codes and what follows are those of external-provisioner's own test.
     #[test]
-    fn errors_of_create_volume() {
+    fn create_volume_error_codes_are_classified_as_in_external_provisioner() {
         for (code, expected) in [
-            (Code::Cancelled, CreateErrorOutcome::Uncertain),
-            (Code::DeadlineExceeded, CreateErrorOutcome::Uncertain),
-            (Code::Unavailable, CreateErrorOutcome::Uncertain),
-            (Code::Aborted, CreateErrorOutcome::Uncertain),
+            (Code::Cancelled, CreateErrorOutcome::Unknown),
+            (Code::DeadlineExceeded, CreateErrorOutcome::Unknown),
+            (Code::Unavailable, CreateErrorOutcome::Unknown),
+            (Code::Aborted, CreateErrorOutcome::Unknown),
             (Code::InvalidArgument, CreateErrorOutcome::Failed),
             (Code::Unknown, CreateErrorOutcome::Failed),
             (Code::NotFound, CreateErrorOutcome::Failed),
@@ -354,15 +368,15 @@ mod tests {
             (Code::Unauthenticated, CreateErrorOutcome::Failed),
         ] {
             for can_move in [true, false] {
-                assert_eq!(CreateErrorOutcome::of(code, can_move), expected, "{code:?}");
+                assert_eq!(CreateErrorOutcome::from_code(code, can_move), expected, "{code:?}");
             }
         }
         assert_eq!(
-            CreateErrorOutcome::of(Code::ResourceExhausted, true),
+            CreateErrorOutcome::from_code(Code::ResourceExhausted, true),
             CreateErrorOutcome::NoSpace
         );
         assert_eq!(
-            CreateErrorOutcome::of(Code::ResourceExhausted, false),
+            CreateErrorOutcome::from_code(Code::ResourceExhausted, false),
             CreateErrorOutcome::Failed
         );
     }

@@ -30,18 +30,21 @@ const MAX_EARLIER_CALLS: usize = 4;
 
 impl PvcReconciler {
     /// Returns whether a volume was created.
-    pub(super) async fn retry(
+    pub(super) async fn retry_unfinished(
         &self,
         mut request: ProvisioningRequest,
         attempts: &mut RetryState,
     ) -> Result<bool, ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
         let class = self.classes.get(&request.class.name_any()).await.ok();
-        let claim = self.read_claim(&request).await?.filter(|claim| needs_volume(claim, driver));
+        let claim = self
+            .read_pvc_and_update_state(&request)
+            .await?
+            .filter(|claim| needs_volume(claim, driver));
         if claim.is_none() || class.is_none() {
             call_tracking::ignore_call_failures();
         }
-        let state = self.unfinished.state(&request.id());
+        let state = self.unfinished.pvc_state(&request.pvc_id());
         let node = claim
             .as_ref()
             .and_then(|claim| claim.annotations().get(SELECTED_NODE_ANNOTATION).cloned());
@@ -50,11 +53,13 @@ impl PvcReconciler {
         let step = if state == PvcState::Bound { "finish" } else { "create" };
         attempts
             .begin_step(step, &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
-        let owner = self.saved(&request.name).await?.map(|volume| driver.owner_of_pv(&volume));
-        match decide(state, owner, !request.never_had_pv) {
+        let owner = self.read_pv(&request.name).await?.map(|volume| driver.owner_of_pv(&volume));
+        match decide_retry(state, owner, !request.never_had_pv) {
             RetryDecision::Retry => {}
-            RetryDecision::Finish => return self.protection.finish(&request).await.map(|()| false),
-            RetryDecision::Report(reason) => {
+            RetryDecision::Finish => {
+                return self.protection.finish_request(&request).await.map(|()| false);
+            }
+            RetryDecision::ReportLeak(reason) => {
                 return self.report_leak(&request, None, reason).await.map(|()| false);
             }
         }
@@ -62,16 +67,17 @@ impl PvcReconciler {
         if let Some(created) = request.created.take()
             && claim.is_some()
         {
-            return Box::pin(self.save(&Arc::new(request), Arc::unwrap_or_clone(created))).await;
+            return Box::pin(self.save_as_pv(&Arc::new(request), Arc::unwrap_or_clone(created)))
+                .await;
         }
         // A namespace that is being deleted has lost PVC and secret, and waits for the source.
         if request.source.as_ref().is_some_and(|it| it.is_here)
             && let Err(error @ ReconcileError::Failed(_)) =
                 secrets::read_secret(client, request.secrets.provisioner.as_ref()).await
             && let Err(ReconcileError::ObjectDeleted) =
-                request.id().read_object::<PersistentVolumeClaim>(client).await
+                request.pvc_id().read_object::<PersistentVolumeClaim>(client).await
         {
-            return self.protection.unprotect(request).await.and(Err(error));
+            return self.protection.unprotect_source(request).await.and(Err(error));
         }
         // The old class may name a pool that will never respond, and the old node may be dead.
         if let Some(class) =
@@ -79,8 +85,10 @@ impl PvcReconciler {
             && let Some(claim) = claim
             && matches!(next_step(&claim, &class), ProvisioningStep::Create)
         {
-            let (new, mut earlier) =
-                (self.collect(Box::new(claim), class, attempts).await?, take(&mut request.earlier));
+            let (new, mut earlier) = (
+                self.build_request(Box::new(claim), class, attempts).await?,
+                take(&mut request.earlier),
+            );
             tracing::info!(
                 volume = request.name,
                 earlier_node = request.node,
@@ -92,8 +100,8 @@ impl PvcReconciler {
             request = ProvisioningRequest { never_had_pv, earlier, ..new };
         }
         loop {
-            let result = self.create(&Arc::new(request.clone())).await;
-            let is_refused = result.is_err() && !self.unfinished.has(&request.id());
+            let result = self.create_volume(&Arc::new(request.clone())).await;
+            let is_refused = result.is_err() && !self.unfinished.contains(&request.pvc_id());
             let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
             // The refusal says nothing about the call before, which may have left a volume.
             request = ProvisioningRequest {
@@ -101,8 +109,8 @@ impl PvcReconciler {
                 never_had_pv: request.never_had_pv,
                 ..before
             };
-            self.protection.begin(&Arc::new(request.clone())).await?;
-            self.unfinished.observe(&request.id(), state);
+            self.protection.begin_request(&Arc::new(request.clone())).await?;
+            self.unfinished.record_pvc_state(&request.pvc_id(), state);
             // It has worked after all, and only the same call gets its volume.
             if !matches!(result, Err(ReconcileError::Driver(Code::AlreadyExists, _))) {
                 return result;
@@ -111,15 +119,16 @@ impl PvcReconciler {
     }
 
     /// Reads the PVC, and updates its [`PvcState`]. None if the PVC is deleted.
-    async fn read_claim(
+    async fn read_pvc_and_update_state(
         &self,
         request: &ProvisioningRequest,
     ) -> Result<Option<PersistentVolumeClaim>, ReconcileError> {
-        let id = &request.id();
-        let (read, state) = (id.read_object(&self.context.client).await, self.unfinished.state(id));
+        let id = &request.pvc_id();
+        let (read, state) =
+            (id.read_object(&self.context.client).await, self.unfinished.pvc_state(id));
         match read {
             Ok(claim) => {
-                self.unfinished.observe(id, PvcState::of(&claim, false));
+                self.unfinished.record_pvc_state(id, PvcState::from_pvc(&claim, false));
                 Ok(Some(claim))
             }
             Err(ReconcileError::ObjectDeleted) => {
@@ -127,7 +136,7 @@ impl PvcReconciler {
                 let never_had_pv =
                     self.context.driver.local_node().is_some() && request.never_had_pv;
                 if state == PvcState::Pending || never_had_pv {
-                    self.unfinished.observe(id, PvcState::Deleted);
+                    self.unfinished.record_pvc_state(id, PvcState::Deleted);
                 }
                 Ok(None)
             }
@@ -142,22 +151,22 @@ enum RetryDecision {
     /// The volume has its PV.
     Finish,
     /// Leave the volume alone, for this reason.
-    Report(&'static str),
+    ReportLeak(&'static str),
 }
 
 /// `pv` is the owner of the PV with the volume's name, if that PV exists.
-fn decide(claim: PvcState, pv: Option<ObjectOwner>, may_have_had_pv: bool) -> RetryDecision {
+fn decide_retry(claim: PvcState, pv: Option<ObjectOwner>, may_have_had_pv: bool) -> RetryDecision {
     match (pv, claim) {
         (Some(ObjectOwner::OtherNode), _) if may_have_had_pv => {
-            RetryDecision::Report("its PV belongs to another node")
+            RetryDecision::ReportLeak("its PV belongs to another node")
         }
         // The PVC got a volume on another node. The retry returns the ID of our unused volume.
         (Some(ObjectOwner::OtherNode), _) => RetryDecision::Retry,
         (Some(_), _) => RetryDecision::Finish,
         (None, PvcState::Pending | PvcState::Deleted) => RetryDecision::Retry,
-        (None, PvcState::Bound) => RetryDecision::Report("its PVC was bound to another PV"),
+        (None, PvcState::Bound) => RetryDecision::ReportLeak("its PVC was bound to another PV"),
         (None, PvcState::Unknown) => {
-            RetryDecision::Report("its PVC was deleted while this provisioner was not active")
+            RetryDecision::ReportLeak("its PVC was deleted while this provisioner was not active")
         }
     }
 }

@@ -17,7 +17,9 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::snapshot_types::VolumeSnapshot;
 use crate::api::well_known_names::MANAGED_BY_LABEL;
-use crate::provisioner::data_source::{ResolvedSource, SourceKind, content_of, volume_of};
+use crate::provisioner::data_source::{
+    ResolvedSource, SourceKind, read_bound_pv, read_snapshot_content,
+};
 use crate::provisioner::selected_node;
 use crate::runtime::context::ControllerContext;
 use crate::volumes::csi_conversion::csi_source;
@@ -25,7 +27,7 @@ use crate::volumes::topology::check_allowed_topologies;
 
 /// None if the source is not on one node. Fails if that node cannot make a copy now, or if a PVC of
 /// this class must not move there from the `selected` one.
-pub(super) async fn find(
+pub(super) async fn find_usable_source_node(
     context: &ControllerContext,
     source: &ResolvedSource,
     class: &StorageClass,
@@ -35,7 +37,9 @@ pub(super) async fn find(
         return Ok(Some(node.name.clone()));
     }
     let Some(node) = node_of_source(context, source).await? else { return Ok(None) };
-    if let Some(problem) = selected_node::problem(context, &node, Duration::MAX).await? {
+    if let Some(problem) =
+        selected_node::why_node_is_unusable(context, &node, Duration::MAX).await?
+    {
         return Err(problem.into());
     }
     if selected != Some(&node) {
@@ -64,7 +68,7 @@ async fn node_of_source(
         SourceKind::Pvc => (Some(source.key.name.clone()), None),
         SourceKind::Snapshot => {
             let snapshot = source.id().read_object::<VolumeSnapshot>(client).await?;
-            let content = content_of(client, &snapshot).await?;
+            let content = read_snapshot_content(client, &snapshot).await?;
             if let Some(node) = content.as_ref().and_then(|it| it.labels().get(MANAGED_BY_LABEL)) {
                 return Ok(Some(node.clone()));
             }
@@ -79,7 +83,8 @@ async fn node_of_source(
     let is_same = |it: &PersistentVolume| {
         handle.is_none() || csi_source(it).ok().map(|csi| csi.volume_handle.clone()) == handle
     };
-    let Some(labels) = volume_of(client, &claim).await?.filter(is_same).and_then(only_segment)
+    let Some(labels) =
+        read_bound_pv(client, &claim).await?.filter(is_same).and_then(only_topology_segment)
     else {
         return Ok(None);
     };
@@ -100,7 +105,7 @@ async fn node_of_source(
 }
 
 /// The labels of the nodes that can use a volume, if there is no choice.
-fn only_segment(volume: PersistentVolume) -> Option<Vec<(String, String)>> {
+fn only_topology_segment(volume: PersistentVolume) -> Option<Vec<(String, String)>> {
     let [term] = volume.spec?.node_affinity?.required?.node_selector_terms.try_into().ok()?;
     let labels = term.match_expressions?.into_iter().map(|expression| {
         let [value] = expression.values?.try_into().ok()?;

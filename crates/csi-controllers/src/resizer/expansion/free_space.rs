@@ -9,7 +9,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 
-use super::pvc_status::{OLD_SIZE, actual, capacity, has_expanded};
+use super::pvc_status::{
+    PRE_RESIZE_CAPACITY_ANNOTATION, actual_size, has_reached_pv_capacity, pv_capacity,
+};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
@@ -17,7 +19,7 @@ use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::runtime::context::ControllerContext;
 
 /// Why a volume cannot get a size.
-pub(super) async fn find_obstacle(
+pub(super) async fn why_volume_cannot_grow(
     context: &ControllerContext,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
@@ -52,9 +54,9 @@ pub(super) async fn find_obstacle(
     }
     let mut free = answer.max_volume_size();
     for other in volumes.iter().filter(|it| it.metadata.uid != volume.metadata.uid) {
-        free -= promised_bytes(client, other).await?;
+        free -= reserved_bytes(client, other).await?;
     }
-    let actual = actual(claim).and_then(quantity_to_bytes).unwrap_or_default();
+    let actual = actual_size(claim).and_then(quantity_to_bytes).unwrap_or_default();
     let needed = quantity_to_bytes(size).unwrap_or(i64::MAX) - actual;
     if needed <= free {
         return Ok(None);
@@ -64,16 +66,16 @@ pub(super) async fn find_obstacle(
 }
 
 /// What a volume may still grow, because the kubelet has not expanded it yet.
-async fn promised_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, ReconcileError> {
+async fn reserved_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, ReconcileError> {
     let old = volume
         .annotations()
-        .get(OLD_SIZE)
+        .get(PRE_RESIZE_CAPACITY_ANNOTATION)
         .and_then(|size| quantity_to_bytes(&Quantity(size.clone())));
-    let new = capacity(volume).and_then(quantity_to_bytes);
+    let new = pv_capacity(volume).and_then(quantity_to_bytes);
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let (Some(old), Some(new), Some(claim)) = (old, new, claim) else { return Ok(0) };
     match ObjectId::from(claim).read_object(client).await {
-        Ok(claim) if !has_expanded(&claim, volume) => Ok((new - old).max(0)),
+        Ok(claim) if !has_reached_pv_capacity(&claim, volume) => Ok((new - old).max(0)),
         Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(0),
         Err(error) => Err(error),
     }

@@ -10,18 +10,21 @@ use crate::api::pvc_conditions::{self, PvcCondition};
 use crate::api::quantity::quantity_to_bytes;
 
 /// On a PersistentVolume that is larger than its volume: the old size.
-pub(super) const OLD_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
-const STORAGE: &str = "storage";
-const NODE_EXPANSION_NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
+pub(super) const PRE_RESIZE_CAPACITY_ANNOTATION: &str =
+    "volume.alpha.kubernetes.io/pre-resize-capacity";
+const STORAGE_RESOURCE: &str = "storage";
+const NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: &str =
+    "volume.kubernetes.io/node-expansion-not-required";
 
-const RESIZING: &str = "Resizing";
-const RESIZE_ERROR: &str = "ControllerResizeError";
-const FILE_SYSTEM_PENDING: &str = "FileSystemResizePending";
+const RESIZING_CONDITION: &str = "Resizing";
+const RESIZE_ERROR_CONDITION: &str = "ControllerResizeError";
+const FILESYSTEM_PENDING_CONDITION: &str = "FileSystemResizePending";
 /// The words of external-resizer. In truth the kubelet also expands volumes of running pods.
-const PENDING: &str =
+const FILESYSTEM_PENDING_MESSAGE: &str =
     "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
 /// Conditions that belong to an expansion. The last one is written by the kubelet.
-const CONDITIONS: [&str; 4] = [RESIZING, RESIZE_ERROR, FILE_SYSTEM_PENDING, "NodeResizeError"];
+const EXPANSION_CONDITIONS: [&str; 4] =
+    [RESIZING_CONDITION, RESIZE_ERROR_CONDITION, FILESYSTEM_PENDING_CONDITION, "NodeResizeError"];
 
 /// How far an expansion has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,50 +40,55 @@ pub(super) enum ExpansionProgress<'a> {
 }
 
 /// The size that a claim asks for.
-pub(super) fn asked(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
-    claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE)
+pub(super) fn requested_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+    claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// The size that its volume really has.
-pub(super) fn actual(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
-    claim.status.as_ref()?.capacity.as_ref()?.get(STORAGE)
+pub(super) fn actual_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+    claim.status.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// The size that it was last promised.
-fn allocated(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
-    claim.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE)
+fn allocated_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+    claim.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// Whether a claim has no volume yet, or has never asked for more than it has.
-pub(super) fn is_finished(claim: &PersistentVolumeClaim) -> bool {
-    let Some(actual) = actual(claim).and_then(quantity_to_bytes) else { return true };
-    asked(claim).and_then(quantity_to_bytes) <= Some(actual) && allocated(claim).is_none()
+pub(super) fn needs_no_expansion(claim: &PersistentVolumeClaim) -> bool {
+    let Some(actual) = actual_size(claim).and_then(quantity_to_bytes) else { return true };
+    requested_size(claim).and_then(quantity_to_bytes) <= Some(actual)
+        && allocated_size(claim).is_none()
 }
 
 /// The size that a PersistentVolume says it has.
-pub(super) fn capacity(volume: &PersistentVolume) -> Option<&Quantity> {
-    volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)
+pub(super) fn pv_capacity(volume: &PersistentVolume) -> Option<&Quantity> {
+    volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// Whether the kubelet has done its part.
-pub(super) fn has_expanded(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
-    actual(claim).and_then(quantity_to_bytes) >= capacity(volume).and_then(quantity_to_bytes)
+pub(super) fn has_reached_pv_capacity(
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+) -> bool {
+    actual_size(claim).and_then(quantity_to_bytes)
+        >= pv_capacity(volume).and_then(quantity_to_bytes)
 }
 
-fn state(claim: &PersistentVolumeClaim) -> Option<&str> {
-    Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get(STORAGE)?)
+fn resize_status(claim: &PersistentVolumeClaim) -> Option<&str> {
+    Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get(STORAGE_RESOURCE)?)
 }
 
-fn is_allocated(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
-    allocated(claim).and_then(quantity_to_bytes) == quantity_to_bytes(size)
+fn is_allocated_size(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
+    allocated_size(claim).and_then(quantity_to_bytes) == quantity_to_bytes(size)
 }
 
 pub(super) fn is_refused_by_node(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
-    state(claim) == Some("NodeResizeInfeasible") && is_allocated(claim, size)
+    resize_status(claim) == Some("NodeResizeInfeasible") && is_allocated_size(claim, size)
 }
 
 /// Whether a pod of the same namespace has the volume on a node.
-pub(super) fn is_used_by(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
+pub(super) fn is_used_by_pod(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
     let (spec, phase) = (&pod.data["spec"], &pod.data["status"]["phase"]);
     let is_claim = |volume: &Value| {
         let generated =
@@ -98,32 +106,32 @@ pub(super) fn is_used_by(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> 
 ///
 /// A driver that `expands_itself` may still be busy with an earlier size, which has to be finished
 /// first. For other drivers, nothing has begun before the PersistentVolume has its new size.
-pub(super) fn next_size<'a>(
+pub(super) fn next_target_size<'a>(
     claim: &'a PersistentVolumeClaim,
     volume: &PersistentVolume,
     expands_itself: bool,
 ) -> Option<&'a Quantity> {
     let status = claim.status.as_ref()?;
-    let asked = asked(claim)?;
+    let asked = requested_size(claim)?;
     if status.phase.as_deref() != Some("Bound")
-        || quantity_to_bytes(asked)? <= quantity_to_bytes(actual(claim)?)?
+        || quantity_to_bytes(asked)? <= quantity_to_bytes(actual_size(claim)?)?
     {
         return None;
     }
-    let promised = quantity_to_bytes(capacity(volume)?)?;
+    let promised = quantity_to_bytes(pv_capacity(volume)?)?;
     let is_promised = promised >= quantity_to_bytes(asked)?;
-    let begun = allocated(claim).unwrap_or(asked);
+    let begun = allocated_size(claim).unwrap_or(asked);
     let has = |condition| pvc_conditions::find_true_condition(claim, condition).is_some();
-    let size = match state(claim) {
+    let size = match resize_status(claim) {
         Some("NodeResizePending" | "NodeResizeInProgress") => {
             return Some(begun)
                 .filter(|size| !is_promised && quantity_to_bytes(size) > Some(promised));
         }
         // API servers before 1.32 do not store the state.
-        None if is_promised && has(FILE_SYSTEM_PENDING) => return None,
+        None if is_promised && has(FILESYSTEM_PENDING_CONDITION) => return None,
         _ if !expands_itself => asked,
         Some("NodeResizeInfeasible") => begun,
-        Some("ControllerResizeInProgress") if !has(RESIZE_ERROR) => begun,
+        Some("ControllerResizeInProgress") if !has(RESIZE_ERROR_CONDITION) => begun,
         _ if is_promised => begun,
         _ => asked,
     };
@@ -131,25 +139,25 @@ pub(super) fn next_size<'a>(
 }
 
 /// Changes the status of a claim. Fails if somebody else has changed the claim.
-pub(super) fn patch(
+pub(super) fn expansion_patch(
     claim: &PersistentVolumeClaim,
     size: &Quantity,
     progress: ExpansionProgress<'_>,
 ) -> Value {
     let condition = |type_, message| PvcCondition { type_, reason: None, message };
-    let resizing = || condition(RESIZING, None);
+    let resizing = || condition(RESIZING_CONDITION, None);
     let (state, new) = match progress {
         ExpansionProgress::Begun => (Some("ControllerResizeInProgress"), vec![resizing()]),
         ExpansionProgress::Failed(reason) => (
             Some("ControllerResizeInProgress"),
-            vec![resizing(), condition(RESIZE_ERROR, Some(reason))],
+            vec![resizing(), condition(RESIZE_ERROR_CONDITION, Some(reason))],
         ),
         ExpansionProgress::Infeasible(reason) => (
             Some("ControllerResizeInfeasible"),
-            vec![resizing(), condition(RESIZE_ERROR, Some(reason))],
+            vec![resizing(), condition(RESIZE_ERROR_CONDITION, Some(reason))],
         ),
         ExpansionProgress::NodePending => {
-            let pending = condition(FILE_SYSTEM_PENDING, Some(PENDING));
+            let pending = condition(FILESYSTEM_PENDING_CONDITION, Some(FILESYSTEM_PENDING_MESSAGE));
             (Some("NodeResizePending"), vec![resizing(), pending])
         }
         ExpansionProgress::Finished => (None, vec![]),
@@ -158,27 +166,30 @@ pub(super) fn patch(
     // The driver may have rounded the size up. Quotas count the size that was requested.
     let requested = match progress {
         ExpansionProgress::NodePending | ExpansionProgress::Finished => {
-            allocated(claim).unwrap_or(size)
+            allocated_size(claim).unwrap_or(size)
         }
         _ => size,
     };
     // The kubelet's error holds as long as the size is the same.
-    let replaced =
-        if is_allocated(claim, requested) && !is_finished { &CONDITIONS[..3] } else { &CONDITIONS };
+    let replaced = if is_allocated_size(claim, requested) && !is_finished {
+        &EXPANSION_CONDITIONS[..3]
+    } else {
+        &EXPANSION_CONDITIONS
+    };
     let conditions = pvc_conditions::replace_conditions(claim, replaced, new);
     let mut patch = json!({
         "metadata": {
             "resourceVersion": claim.metadata.resource_version,
-            "annotations": {NODE_EXPANSION_NOT_REQUIRED: is_finished.then_some("true")},
+            "annotations": {NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: is_finished.then_some("true")},
         },
         "status": {
             "conditions": conditions,
-            "allocatedResources": {STORAGE: requested},
-            "allocatedResourceStatuses": {STORAGE: state},
+            "allocatedResources": {STORAGE_RESOURCE: requested},
+            "allocatedResourceStatuses": {STORAGE_RESOURCE: state},
         },
     });
     if is_finished {
-        patch["status"]["capacity"] = json!({STORAGE: size});
+        patch["status"]["capacity"] = json!({STORAGE_RESOURCE: size});
     }
     patch
 }
@@ -189,7 +200,7 @@ mod tests {
 
     use super::*;
 
-    fn claim(asked: &str, actual: &str, allocated: &str, state: &str) -> PersistentVolumeClaim {
+    fn bound_pvc(asked: &str, actual: &str, allocated: &str, state: &str) -> PersistentVolumeClaim {
         let mut status = json!({"phase": "Bound", "capacity": {"storage": actual}});
         if !allocated.is_empty() {
             status["allocatedResources"] = json!({"storage": allocated});
@@ -205,13 +216,13 @@ mod tests {
         from_value(claim).unwrap()
     }
 
-    fn volume(size: &str) -> PersistentVolume {
+    fn pv_with_capacity(size: &str) -> PersistentVolume {
         from_value(json!({"metadata": {}, "spec": {"capacity": {"storage": size}}})).unwrap()
     }
 
     /// The values are those of external-resizer's own test.
     #[test]
-    fn sizes() {
+    fn the_next_target_size_depends_on_the_sizes_and_the_resize_status_of_the_pvc() {
         let final_error = "ControllerResizeInProgress with an error";
         for (asked, actual, allocated, state, promised, by_driver, by_node) in [
             ("2G", "1G", "", "", "1Gi", "2G", "2G"),
@@ -232,13 +243,13 @@ mod tests {
             ("1G", "1G", "3G", "ControllerResizeInfeasible", "1G", "", ""),
         ] {
             let has_error = state == final_error;
-            let mut claim = claim(asked, actual, allocated, state.split(' ').next().unwrap());
+            let mut claim = bound_pvc(asked, actual, allocated, state.split(' ').next().unwrap());
             if has_error {
                 let error = json!([{"type": "ControllerResizeError", "status": "True"}]);
                 claim.status.as_mut().unwrap().conditions = from_value(error).unwrap();
             }
             for (expands_itself, expected) in [(true, by_driver), (false, by_node)] {
-                let size = next_size(&claim, &volume(promised), expands_itself);
+                let size = next_target_size(&claim, &pv_with_capacity(promised), expands_itself);
                 let size = size.map_or("", |size| &*size.0);
                 assert_eq!(size, expected, "{asked} {actual} {allocated} {state} {expands_itself}");
             }
@@ -246,28 +257,28 @@ mod tests {
     }
 
     #[test]
-    fn claims_that_need_no_look() {
-        assert!(is_finished(&claim("1Gi", "1Gi", "", "")));
-        assert!(!is_finished(&claim("2Gi", "1Gi", "", "")));
+    fn only_a_pvc_that_is_unbound_or_was_never_resized_needs_no_expansion() {
+        assert!(needs_no_expansion(&bound_pvc("1Gi", "1Gi", "", "")));
+        assert!(!needs_no_expansion(&bound_pvc("2Gi", "1Gi", "", "")));
         // The kubelet has expanded it, but its PersistentVolume may still say the old size.
-        assert!(!is_finished(&claim("2Gi", "2Gi", "2Gi", "")));
-        let mut pending = claim("1Gi", "", "", "");
+        assert!(!needs_no_expansion(&bound_pvc("2Gi", "2Gi", "2Gi", "")));
+        let mut pending = bound_pvc("1Gi", "", "", "");
         pending.status.as_mut().unwrap().capacity = None;
-        assert!(is_finished(&pending));
+        assert!(needs_no_expansion(&pending));
     }
 
     #[test]
-    fn old_api_servers_do_not_store_the_state() {
-        let mut claim = claim("2G", "1G", "", "");
+    fn without_a_resize_status_the_pending_condition_prevents_a_second_expansion() {
+        let mut claim = bound_pvc("2G", "1G", "", "");
         let pending = json!([{"type": "FileSystemResizePending", "status": "True"}]);
         claim.status.as_mut().unwrap().conditions = from_value(pending).unwrap();
-        assert_eq!(next_size(&claim, &volume("2G"), false), None);
-        assert!(next_size(&claim, &volume("1G"), false).is_some());
+        assert_eq!(next_target_size(&claim, &pv_with_capacity("2G"), false), None);
+        assert!(next_target_size(&claim, &pv_with_capacity("1G"), false).is_some());
     }
 
     #[test]
-    fn the_error_of_the_kubelet_stays_while_the_size_is_the_same() {
-        let mut claim = claim("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
+    fn the_kubelets_resize_error_is_kept_until_the_target_size_changes() {
+        let mut claim = bound_pvc("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
         let error = json!([{"type": "NodeResizeError", "status": "True"}]);
         claim.status.as_mut().unwrap().conditions = from_value(error).unwrap();
         for (size, stays) in [("2048Mi", true), ("1500Mi", false)] {
@@ -278,7 +289,9 @@ mod tests {
                 [(ExpansionProgress::Begun, stays), (ExpansionProgress::NodePending, true)]
             {
                 assert_eq!(
-                    patch(&claim, &size, progress).to_string().contains("NodeResizeError"),
+                    expansion_patch(&claim, &size, progress)
+                        .to_string()
+                        .contains("NodeResizeError"),
                     stays
                 );
             }
@@ -286,14 +299,14 @@ mod tests {
     }
 
     #[test]
-    fn patches() {
+    fn each_expansion_progress_writes_its_resize_status_and_keeps_unrelated_conditions() {
         let time = "2026-01-02T03:04:05Z";
         let old = json!([
             {"type": "ModifyingVolume", "status": "True"},
             {"type": "Resizing", "status": "True", "lastTransitionTime": time},
             {"type": "NodeResizeError", "status": "True", "message": "no"},
         ]);
-        let mut claim = claim("400Mi", "300Mi", "", "");
+        let mut claim = bound_pvc("400Mi", "300Mi", "", "");
         claim.status.as_mut().unwrap().conditions = from_value(old).unwrap();
         let size = Quantity("400Mi".to_owned());
         for (progress, state, conditions) in [
@@ -311,11 +324,11 @@ mod tests {
             (
                 ExpansionProgress::NodePending,
                 json!("NodeResizePending"),
-                &format!("Resizing, FileSystemResizePending {PENDING}"),
+                &format!("Resizing, FileSystemResizePending {FILESYSTEM_PENDING_MESSAGE}"),
             ),
             (ExpansionProgress::Finished, Value::Null, ""),
         ] {
-            let mut patch = patch(&claim, &size, progress);
+            let mut patch = expansion_patch(&claim, &size, progress);
             let Value::Array(written) = patch["status"]["conditions"].take() else { panic!() };
             assert_eq!(written[0]["type"], "ModifyingVolume");
             let written: Vec<_> = written[1..]

@@ -7,9 +7,9 @@ use tonic::{Code, Status};
 use crate::api::pvc_conditions::{self, PvcCondition};
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 
-const MODIFYING: &str = "ModifyingVolume";
-const MODIFY_ERROR: &str = "ModifyVolumeError";
-const IN_PROGRESS: &str = "InProgress";
+const MODIFYING_CONDITION: &str = "ModifyingVolume";
+const MODIFY_ERROR_CONDITION: &str = "ModifyVolumeError";
+const IN_PROGRESS_STATUS: &str = "InProgress";
 
 /// What has to be done for a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,16 +44,19 @@ pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
         return if is_new { ModificationStep::Change(wanted) } else { ModificationStep::Nothing };
     };
     // Until the driver has surely failed, the volume may be half way.
-    let error = pvc_conditions::find_true_condition(claim, MODIFY_ERROR)
+    let error = pvc_conditions::find_true_condition(claim, MODIFY_ERROR_CONDITION)
         .and_then(|it| it.reason.as_deref());
-    let has_failed =
-        error.is_some_and(|reason| UNKNOWN_OUTCOME_CODES.iter().all(|it| name(*it) != reason));
+    let has_failed = error
+        .is_some_and(|reason| UNKNOWN_OUTCOME_CODES.iter().all(|it| go_code_name(*it) != reason));
     let target = change.target_volume_attributes_class_name.as_deref().unwrap_or_default();
-    if change.status == IN_PROGRESS && !target.is_empty() && (wanted.is_empty() || !has_failed) {
+    if change.status == IN_PROGRESS_STATUS
+        && !target.is_empty()
+        && (wanted.is_empty() || !has_failed)
+    {
         ModificationStep::Change(target)
     } else if !wanted.is_empty() {
         ModificationStep::Change(wanted)
-    } else if pvc_conditions::find_true_condition(claim, MODIFYING).is_some() {
+    } else if pvc_conditions::find_true_condition(claim, MODIFYING_CONDITION).is_some() {
         ModificationStep::Cancel
     } else {
         ModificationStep::Nothing
@@ -61,22 +64,29 @@ pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
 }
 
 /// Changes the status of a claim. Fails if somebody else has changed the claim.
-pub(super) fn patch(
+pub(super) fn modification_patch(
     claim: &PersistentVolumeClaim,
     class: &str,
     progress: ModificationProgress<'_>,
 ) -> Value {
     let conditions = |message: String, error: Option<&Status>| {
-        let modifying = PvcCondition { type_: MODIFYING, reason: None, message: Some(&message) };
-        let reason = error.map(|status| name(status.code()));
+        let modifying =
+            PvcCondition { type_: MODIFYING_CONDITION, reason: None, message: Some(&message) };
+        let reason = error.map(|status| go_code_name(status.code()));
         let error = error.map(|status| PvcCondition {
-            type_: MODIFY_ERROR,
+            type_: MODIFY_ERROR_CONDITION,
             reason: reason.as_deref(),
             message: Some(status.message()),
         });
         let new = [modifying].into_iter().chain(error);
-        let mut all = pvc_conditions::replace_conditions(claim, &[MODIFYING, MODIFY_ERROR], new);
-        for condition in all.iter_mut().filter(|it| [MODIFYING, MODIFY_ERROR].contains(&&*it.type_))
+        let mut all = pvc_conditions::replace_conditions(
+            claim,
+            &[MODIFYING_CONDITION, MODIFY_ERROR_CONDITION],
+            new,
+        );
+        for condition in all
+            .iter_mut()
+            .filter(|it| [MODIFYING_CONDITION, MODIFY_ERROR_CONDITION].contains(&&*it.type_))
         {
             condition.last_probe_time = condition.last_transition_time.clone();
         }
@@ -86,7 +96,7 @@ pub(super) fn patch(
     let status = match progress {
         ModificationProgress::Pending => json!({"modifyVolumeStatus": {"status": "Pending"}}),
         ModificationProgress::Begun => json!({
-            "modifyVolumeStatus": change(IN_PROGRESS),
+            "modifyVolumeStatus": change(IN_PROGRESS_STATUS),
             "conditions": conditions(format!("Modifying volume to {class:?} is in progress."), None),
         }),
         ModificationProgress::Failed(status) => {
@@ -98,24 +108,24 @@ pub(super) fn patch(
             let is_invalid = status.code() == Code::InvalidArgument;
             let message = format!("Modifying volume to {class:?} {end}");
             json!({
-                "modifyVolumeStatus": change(if is_invalid { "Infeasible" } else { IN_PROGRESS }),
+                "modifyVolumeStatus": change(if is_invalid { "Infeasible" } else { IN_PROGRESS_STATUS }),
                 "conditions": conditions(message, Some(status)),
             })
         }
         ModificationProgress::Cancelled => {
-            json!({"conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING], [])})
+            json!({"conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING_CONDITION], [])})
         }
         ModificationProgress::Finished => json!({
             "currentVolumeAttributesClassName": class,
             "modifyVolumeStatus": null,
-            "conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING, MODIFY_ERROR], []),
+            "conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING_CONDITION, MODIFY_ERROR_CONDITION], []),
         }),
     };
     json!({"metadata": {"resourceVersion": claim.metadata.resource_version}, "status": status})
 }
 
 /// What the sidecars of Kubernetes call an error.
-fn name(code: Code) -> String {
+fn go_code_name(code: Code) -> String {
     match code {
         Code::Cancelled => "Canceled".to_owned(),
         code => format!("{code:?}"),
@@ -128,14 +138,15 @@ mod tests {
 
     use super::*;
 
-    fn claim(wanted: &str, current: &str, state: &str, error: &str) -> PersistentVolumeClaim {
+    fn bound_pvc(wanted: &str, current: &str, state: &str, error: &str) -> PersistentVolumeClaim {
         let change = state.split_once(' ').map(
             |(state, class)| json!({"status": state, "targetVolumeAttributesClassName": class}),
         );
         let mut conditions = vec![json!({"type": "Resizing", "status": "True"})];
         if !error.is_empty() {
-            conditions.push(json!({"type": MODIFYING, "status": "True"}));
-            conditions.push(json!({"type": MODIFY_ERROR, "status": "True", "reason": error}));
+            conditions.push(json!({"type": MODIFYING_CONDITION, "status": "True"}));
+            conditions
+                .push(json!({"type": MODIFY_ERROR_CONDITION, "status": "True", "reason": error}));
         }
         from_value(json!({
             "metadata": {"resourceVersion": "7"},
@@ -152,7 +163,7 @@ mod tests {
 
     /// What external-resizer does, also after its own restart.
     #[test]
-    fn steps() {
+    fn the_next_modification_step_for_a_pvc_is_the_same_as_in_external_resizer() {
         use ModificationStep::{Cancel, Change, Nothing};
         for (wanted, current, state, error, expected) in [
             ("", "", "", "", Nothing),
@@ -173,14 +184,14 @@ mod tests {
             ("silver", "silver", "Infeasible bronze", "InvalidArgument", Change("silver")),
             ("", "", "Infeasible bronze", "InvalidArgument", Cancel),
         ] {
-            let claim = claim(wanted, current, state, error);
+            let claim = bound_pvc(wanted, current, state, error);
             assert_eq!(next_step(&claim), expected, "{wanted} {current} {state} {error}");
         }
     }
 
     #[test]
-    fn patches() {
-        let claim = claim("gold", "silver", "InProgress gold", "Internal");
+    fn each_modification_progress_writes_its_status_and_keeps_unrelated_conditions() {
+        let claim = bound_pvc("gold", "silver", "InProgress gold", "Internal");
         let (invalid, late) = (Status::invalid_argument("no"), Status::deadline_exceeded("late"));
         for (progress, state, conditions) in [
             (ModificationProgress::Begun, json!("InProgress"), "ModifyingVolume is in progress."),
@@ -196,7 +207,7 @@ mod tests {
             ),
             (ModificationProgress::Finished, Value::Null, ""),
         ] {
-            let patch = patch(&claim, "gold", progress);
+            let patch = modification_patch(&claim, "gold", progress);
             assert_eq!(patch["metadata"]["resourceVersion"], "7");
             let status = &patch["status"];
             assert_eq!(status["modifyVolumeStatus"]["status"], state);

@@ -10,26 +10,26 @@ use super::zones;
 
 const ZONE_KEY: &str = "topology.ebs.csi.aws.com/zone";
 
-pub(super) fn class_to_csi(class: &mut StorageClass) -> Result<(), String> {
+pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), String> {
     if let Some(parameters) = &mut class.parameters
         && parameters.keys().any(|key| key.eq_ignore_ascii_case("iopsPerGB"))
     {
         // Without this, the driver refuses small volumes that the plugin created.
         parameters.entry("allowautoiopspergbincrease".into()).or_insert_with(|| "true".into());
     }
-    zones::class_to_csi(class, ZONE_KEY)
+    zones::storage_class_to_csi(class, ZONE_KEY)
 }
 
 /// Removes the in-tree source, translates the node affinity, and returns the source for the driver.
-pub(super) fn take_source(
+pub(super) fn take_as_csi_source(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
 ) -> Result<CSIPersistentVolumeSource, String> {
     let disk =
         spec.aws_elastic_block_store.take().ok_or("expected a volume with awsElasticBlockStore")?;
-    zones::volume_to_csi(metadata, spec, ZONE_KEY);
+    zones::pv_zones_to_csi(metadata, spec, ZONE_KEY);
     Ok(CSIPersistentVolumeSource {
-        volume_handle: handle(&disk.volume_id)?.into(),
+        volume_handle: bare_volume_id(&disk.volume_id)?.into(),
         fs_type: disk.fs_type,
         read_only: disk.read_only,
         volume_attributes: Some(
@@ -40,7 +40,7 @@ pub(super) fn take_source(
 }
 
 /// Gives a volume the in-tree form of a source, with its labels and node affinity.
-pub(super) fn set_source(
+pub(super) fn set_in_tree_source(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
     source: CSIPersistentVolumeSource,
@@ -54,11 +54,11 @@ pub(super) fn set_source(
         read_only: source.read_only,
         partition: partition.transpose()?,
     });
-    zones::volume_from_csi(metadata, spec, ZONE_KEY, region_of)
+    zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
 /// Removes `aws://ZONE/` from a volume ID that has it.
-fn handle(volume_id: &str) -> Result<&str, String> {
+fn bare_volume_id(volume_id: &str) -> Result<&str, String> {
     let Some(url) = volume_id.strip_prefix("aws://") else { return Ok(volume_id) };
     // The kubelet parses a URL. With escapes or a query, it would see another ID than we do.
     let plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
@@ -68,7 +68,7 @@ fn handle(volume_id: &str) -> Result<&str, String> {
     }
 }
 
-fn region_of(zone: &str) -> Option<&str> {
+fn region_of_zone(zone: &str) -> Option<&str> {
     let dashes: Vec<_> = zone.match_indices('-').map(|(index, _)| index).collect();
     match dashes[..] {
         // An availability zone ends with the region's digit and a letter.
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_urls_are_refused() {
+    fn a_malformed_aws_url_is_rejected_as_a_volume_id() {
         for id in [
             "aws://vol-1",
             "aws://a/",
@@ -97,14 +97,14 @@ mod tests {
             "aws://a?/vol-1",
         ] {
             assert_eq!(
-                handle(id),
+                bare_volume_id(id),
                 Err(format!("expected a volume ID like aws://ZONE/vol-ID, got {id:?}"))
             );
         }
     }
 
     #[test]
-    fn each_kind_of_zone_has_a_region() {
+    fn the_region_is_found_in_each_valid_form_of_aws_zone_name() {
         for (zone, region) in [
             ("eu-west-1a", Some("eu-west-1")),
             ("us-gov-west-1b", Some("us-gov-west-1")),
@@ -114,7 +114,7 @@ mod tests {
             ("eu-west-é", None),
             ("euw1-az1", None),
         ] {
-            assert_eq!(region_of(zone), region, "{zone}");
+            assert_eq!(region_of_zone(zone), region, "{zone}");
         }
     }
 
@@ -122,19 +122,19 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn each_form_gives_the_bare_id(prefix in "(aws://[a-z0-9-]{0,12}/)?", id in "vol-[0-9a-f]{8,17}") {
+        fn a_volume_id_with_or_without_the_url_prefix_gives_the_bare_id(prefix in "(aws://[a-z0-9-]{0,12}/)?", id in "vol-[0-9a-f]{8,17}") {
             let text = prefix + &id;
-            prop_assert_eq!(handle(&text), Ok(id.as_str()));
+            prop_assert_eq!(bare_volume_id(&text), Ok(id.as_str()));
         }
 
         #[test]
-        fn any_url_gives_one_id_or_an_error(text in "aws://(vol-|/|a|.){0,6}") {
-            prop_assert!(handle(&text).ok().is_none_or(|id| id.starts_with("vol-") && !id.contains('/')));
+        fn any_aws_url_gives_a_bare_volume_id_or_an_error(text in "aws://(vol-|/|a|.){0,6}") {
+            prop_assert!(bare_volume_id(&text).ok().is_none_or(|id| id.starts_with("vol-") && !id.contains('/')));
         }
 
         #[test]
-        fn a_zone_starts_with_its_region(zone in "[aé1-]{0,16}") {
-            prop_assert!(region_of(&zone).is_none_or(|region| zone.starts_with(region) && region != zone));
+        fn the_region_found_in_a_zone_name_is_a_shorter_prefix_of_the_name(zone in "[aé1-]{0,16}") {
+            prop_assert!(region_of_zone(&zone).is_none_or(|region| zone.starts_with(region) && region != zone));
         }
     }
 }

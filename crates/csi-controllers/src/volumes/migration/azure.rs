@@ -8,12 +8,12 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use super::zones;
 
 const ZONE_KEY: &str = "topology.disk.csi.azure.com/zone";
-const MANAGED: &str = "Managed";
+const MANAGED_DISK_KIND: &str = "Managed";
 
-pub(super) fn class_to_csi(class: &mut StorageClass) -> Result<(), String> {
-    zones::class_to_csi(class, ZONE_KEY)?;
+pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), String> {
+    zones::storage_class_to_csi(class, ZONE_KEY)?;
     // A bare number is the fault domain of a node outside any zone. The driver reports an empty zone there.
-    let zones = zones::allowed(class)
+    let zones = zones::allowed_topology_requirements(class)
         .filter(|label| label.key == ZONE_KEY)
         .flat_map(|label| &mut label.values);
     zones.filter(|zone| zone.bytes().all(|byte| byte.is_ascii_digit())).for_each(String::clear);
@@ -21,15 +21,15 @@ pub(super) fn class_to_csi(class: &mut StorageClass) -> Result<(), String> {
 }
 
 /// Removes the in-tree source and returns the source for the driver.
-pub(super) fn take_source(
+pub(super) fn take_as_csi_source(
     spec: &mut PersistentVolumeSpec,
 ) -> Result<CSIPersistentVolumeSource, String> {
     let disk = spec.azure_disk.take().ok_or("expected a volume with azureDisk")?;
-    if let Some(kind) = disk.kind.filter(|kind| !kind.eq_ignore_ascii_case(MANAGED)) {
-        return Err(format!("expected an Azure disk of kind {MANAGED}, got {kind:?}"));
+    if let Some(kind) = disk.kind.filter(|kind| !kind.eq_ignore_ascii_case(MANAGED_DISK_KIND)) {
+        return Err(format!("expected an Azure disk of kind {MANAGED_DISK_KIND}, got {kind:?}"));
     }
     let attributes = [
-        ("kind", Some(MANAGED.into())),
+        ("kind", Some(MANAGED_DISK_KIND.into())),
         ("cachingmode", disk.caching_mode),
         ("fstype", disk.fs_type.clone()),
     ];
@@ -46,7 +46,7 @@ pub(super) fn take_source(
 }
 
 /// Gives a volume the in-tree form of a source.
-pub(super) fn set_source(
+pub(super) fn set_in_tree_source(
     spec: &mut PersistentVolumeSpec,
     source: CSIPersistentVolumeSource,
 ) -> Result<(), String> {
@@ -59,11 +59,11 @@ pub(super) fn set_source(
         found.map(|(_, value)| value.clone())
     };
     spec.azure_disk = Some(AzureDiskVolumeSource {
-        disk_name: disk_name(&uri)
+        disk_name: disk_name_from_uri(&uri)
             .ok_or_else(|| format!("expected the URI of an Azure disk, got {uri:?}"))?
             .into(),
         disk_uri: uri,
-        kind: Some(MANAGED.into()),
+        kind: Some(MANAGED_DISK_KIND.into()),
         caching_mode: attribute("cachingmode"),
         // Set even if empty, or the API server would fill in ext4.
         fs_type: Some(attribute("fstype").or(source.fs_type).unwrap_or_default()),
@@ -73,7 +73,7 @@ pub(super) fn set_source(
 }
 
 /// The name in the URL of a blob or in the resource ID of a managed disk.
-fn disk_name(uri: &str) -> Option<&str> {
+fn disk_name_from_uri(uri: &str) -> Option<&str> {
     let [first, second, last] =
         if uri.get(..4).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http")) {
             ["http", "://", "/vhds/"]
@@ -92,14 +92,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_uris_have_no_disk_name() {
+    fn a_uri_that_is_not_an_azure_disk_gives_no_disk_name() {
         for uri in [
             "disk",
             "https://blob.example/vhds/",
             "/subscriptions/s/providers/Microsoft.Compute/disks/d",
             "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/snapshots/d",
         ] {
-            assert_eq!(disk_name(uri), None, "{uri}");
+            assert_eq!(disk_name_from_uri(uri), None, "{uri}");
         }
     }
 
@@ -107,16 +107,16 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn both_forms_give_the_name(owner in "[^/]{1,9}", name in "[^/]{1,20}") {
+        fn the_disk_name_is_found_in_managed_disk_ids_and_in_blob_urls(owner in "[^/]{1,9}", name in "[^/]{1,20}") {
             let managed = format!("/subscriptions/s/resourceGroups/{owner}/providers/Microsoft.Compute/disks/{name}");
             for uri in [managed, format!("https://{owner}/vhds/{name}")] {
-                prop_assert_eq!(disk_name(&uri), Some(name.as_str()));
+                prop_assert_eq!(disk_name_from_uri(&uri), Some(name.as_str()));
             }
         }
 
         #[test]
-        fn a_name_is_the_end_of_its_uri(uri in "(http://)?(/vhds/|.){0,6}") {
-            prop_assert!(disk_name(&uri).is_none_or(|name| !name.is_empty() && uri.ends_with(name)));
+        fn the_disk_name_found_in_a_uri_is_a_non_empty_suffix_of_the_uri(uri in "(http://)?(/vhds/|.){0,6}") {
+            prop_assert!(disk_name_from_uri(&uri).is_none_or(|name| !name.is_empty() && uri.ends_with(name)));
         }
     }
 }

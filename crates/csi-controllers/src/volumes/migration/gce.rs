@@ -14,17 +14,17 @@ const ZONE_KEY: &str = "topology.gke.io/zone";
 /// A part of a handle that the driver has to look up.
 const UNSPECIFIED: &str = "UNSPECIFIED";
 
-pub(super) fn class_to_csi(class: &mut StorageClass) -> Result<(), String> {
-    zones::class_to_csi(class, ZONE_KEY)
+pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), String> {
+    zones::storage_class_to_csi(class, ZONE_KEY)
 }
 
 /// Removes the in-tree source, translates node affinity and access modes, and returns the source for the driver.
-pub(super) fn take_source(
+pub(super) fn take_as_csi_source(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
 ) -> Result<CSIPersistentVolumeSource, String> {
     let disk = spec.gce_persistent_disk.take().ok_or("expected a volume with gcePersistentDisk")?;
-    zones::volume_to_csi(metadata, spec, ZONE_KEY);
+    zones::pv_zones_to_csi(metadata, spec, ZONE_KEY);
     // The plugin accepted any list of modes, and old volumes have lists that the driver refuses.
     if let Some(modes) = &mut spec.access_modes {
         let has = |mode: &str| modes.iter().any(|other| other == mode);
@@ -33,7 +33,7 @@ pub(super) fn take_source(
     }
     let partition = disk.partition.filter(|&number| number != 0).map(|number| number.to_string());
     Ok(CSIPersistentVolumeSource {
-        volume_handle: handle(metadata, require_name(&disk.pd_name)?)?,
+        volume_handle: csi_volume_handle(metadata, non_empty_disk_name(&disk.pd_name)?)?,
         fs_type: disk.fs_type,
         read_only: disk.read_only,
         volume_attributes: Some([("partition".into(), partition.unwrap_or_default())].into()),
@@ -42,7 +42,7 @@ pub(super) fn take_source(
 }
 
 /// Gives a volume the in-tree form of a source, with its labels and node affinity.
-pub(super) fn set_source(
+pub(super) fn set_in_tree_source(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
     source: CSIPersistentVolumeSource,
@@ -55,12 +55,12 @@ pub(super) fn set_source(
     let partition = partition
         .map(|text| text.parse().map_err(|_| format!("expected a partition number, got {text:?}")));
     spec.gce_persistent_disk = Some(GCEPersistentDiskVolumeSource {
-        pd_name: require_name(GceResourceId::parse(&source.volume_handle)?.name)?.into(),
+        pd_name: non_empty_disk_name(GceResourceId::parse(&source.volume_handle)?.name)?.into(),
         fs_type: source.fs_type,
         read_only: source.read_only,
         partition: partition.transpose()?,
     });
-    zones::volume_from_csi(metadata, spec, ZONE_KEY, region_of)
+    zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
 pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, String> {
@@ -71,7 +71,7 @@ pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, Strin
     let node = GceResourceId::parse(node_id)?;
     let location = match (disk.scope, disk.location) {
         ("zones", UNSPECIFIED) => node.location,
-        ("regions", UNSPECIFIED) => zones::common_region(&[node.location], region_of)?,
+        ("regions", UNSPECIFIED) => zones::common_region(&[node.location], region_of_zone)?,
         ("zones" | "regions", known) => known,
         _ => return Err(format!("expected the ID of a zonal or regional disk, got {handle:?}")),
     };
@@ -106,28 +106,28 @@ impl fmt::Display for GceResourceId<'_> {
     }
 }
 
-fn handle(metadata: &ObjectMeta, name: &str) -> Result<String, String> {
+fn csi_volume_handle(metadata: &ObjectMeta, name: &str) -> Result<String, String> {
     // Unlike for the node affinity, the beta label comes first.
-    let mut labels = [zones::BETA, zones::STABLE]
+    let mut labels = [zones::BETA_KEYS, zones::STABLE_KEYS]
         .into_iter()
-        .filter_map(|keys| zones::label(metadata, keys.zone));
+        .filter_map(|keys| zones::label_value(metadata, keys.zone));
     let zones: Vec<_> = labels
         .find(|label| !label.is_empty())
         .unwrap_or(UNSPECIFIED)
-        .split(zones::SEPARATOR)
+        .split(zones::ZONE_SEPARATOR)
         .collect();
     let (scope, location) = match zones[..] {
         [zone] => ("zones", zone),
-        _ => ("regions", zones::common_region(&zones, region_of)?),
+        _ => ("regions", zones::common_region(&zones, region_of_zone)?),
     };
     Ok(GceResourceId { project: UNSPECIFIED, scope, location, name }.to_string())
 }
 
-fn require_name(name: &str) -> Result<&str, String> {
+fn non_empty_disk_name(name: &str) -> Result<&str, String> {
     if name.is_empty() { Err("the disk name is empty".into()) } else { Ok(name) }
 }
 
-fn region_of(zone: &str) -> Option<&str> {
+fn region_of_zone(zone: &str) -> Option<&str> {
     zone.rsplit_once('-')
         .map(|(region, _)| region)
         .filter(|region| region.matches('-').count() == 1)
@@ -140,10 +140,10 @@ mod tests {
 
     use super::*;
 
-    const NODE: &str = "projects/p/zones/us-east1-b/instances/n";
+    const NODE_ID: &str = "projects/p/zones/us-east1-b/instances/n";
 
     #[test]
-    fn the_node_fills_in_what_is_unspecified() {
+    fn repairing_a_handle_takes_the_unspecified_project_and_location_from_the_node_id() {
         for (old, new) in [
             ("UNSPECIFIED/zones/UNSPECIFIED", "p/zones/us-east1-b"),
             ("UNSPECIFIED/zones/us-east1-c", "p/zones/us-east1-c"),
@@ -151,17 +151,17 @@ mod tests {
             ("other/zones/us-east1-c", "other/zones/us-east1-c"),
         ] {
             assert_eq!(
-                repair_handle(&format!("projects/{old}/disks/d"), NODE),
+                repair_handle(&format!("projects/{old}/disks/d"), NODE_ID),
                 Ok(format!("projects/{new}/disks/d"))
             );
         }
     }
 
     #[test]
-    fn a_disk_is_in_one_region() {
+    fn invalid_zones_or_zones_of_different_regions_have_no_common_region() {
         for zones in [&[][..], &["us-east1"], &["us-east1-b", ""], &["us-east1-b", "us-west1-b"]] {
             let expected = format!("expected valid zones of one region, got {zones:?}");
-            assert_eq!(zones::common_region(zones, region_of), Err(expected));
+            assert_eq!(zones::common_region(zones, region_of_zone), Err(expected));
         }
     }
 
@@ -169,15 +169,15 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_handle_survives_parsing(id in "projects/[^/]{1,9}/(zones|regions)/[^/]{1,9}/disks/[^/]{1,9}") {
+        fn parsing_and_formatting_a_disk_id_returns_the_same_id(id in "projects/[^/]{1,9}/(zones|regions)/[^/]{1,9}/disks/[^/]{1,9}") {
             prop_assert_eq!(&GceResourceId::parse(&id).unwrap().to_string(), &id);
         }
 
         #[test]
-        fn repair_keeps_the_name_and_is_idempotent(id in "((UNSPECIFIED|zones|regions|.?)/){0,7}d") {
-            if let Ok(repaired) = repair_handle(&id, NODE) {
+        fn repairing_a_handle_keeps_the_disk_name_and_is_idempotent(id in "((UNSPECIFIED|zones|regions|.?)/){0,7}d") {
+            if let Ok(repaired) = repair_handle(&id, NODE_ID) {
                 prop_assert_eq!(repaired.split('/').nth(5), id.split('/').nth(5));
-                prop_assert_eq!(repair_handle(&repaired, NODE), Ok(repaired));
+                prop_assert_eq!(repair_handle(&repaired, NODE_ID), Ok(repaired));
             }
         }
     }

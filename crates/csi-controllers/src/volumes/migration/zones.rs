@@ -15,22 +15,25 @@ pub(super) struct TopologyLabelKeys {
     region: &'static str,
 }
 
-pub(super) const STABLE: TopologyLabelKeys = TopologyLabelKeys {
+pub(super) const STABLE_KEYS: TopologyLabelKeys = TopologyLabelKeys {
     zone: "topology.kubernetes.io/zone",
     region: "topology.kubernetes.io/region",
 };
-pub(super) const BETA: TopologyLabelKeys = TopologyLabelKeys {
+pub(super) const BETA_KEYS: TopologyLabelKeys = TopologyLabelKeys {
     zone: "failure-domain.beta.kubernetes.io/zone",
     region: "failure-domain.beta.kubernetes.io/region",
 };
 /// Separates several zones in the value of one label.
-pub(super) const SEPARATOR: &str = "__";
+pub(super) const ZONE_SEPARATOR: &str = "__";
 
 /// Finds the region in the name of a zone.
 type ZoneToRegion = fn(&str) -> Option<&str>;
 
 /// Puts the zones of a class into its allowed topologies, under the driver's key.
-pub(super) fn class_to_csi(class: &mut StorageClass, driver_key: &str) -> Result<(), String> {
+pub(super) fn storage_class_to_csi(
+    class: &mut StorageClass,
+    driver_key: &str,
+) -> Result<(), String> {
     for (name, value) in class.parameters.take().unwrap_or_default() {
         let values = match name.to_ascii_lowercase().as_str() {
             "zone" => vec![value],
@@ -49,14 +52,16 @@ pub(super) fn class_to_csi(class: &mut StorageClass, driver_key: &str) -> Result
         let zones = TopologySelectorLabelRequirement { key: driver_key.into(), values };
         terms.push(TopologySelectorTerm { match_label_expressions: Some(vec![zones]) });
     }
-    for zones in allowed(class).filter(|label| label.key == STABLE.zone || label.key == BETA.zone) {
+    for zones in allowed_topology_requirements(class)
+        .filter(|label| label.key == STABLE_KEYS.zone || label.key == BETA_KEYS.zone)
+    {
         zones.key = driver_key.into();
     }
     Ok(())
 }
 
 /// The requirements of all allowed topologies of a class.
-pub(super) fn allowed(
+pub(super) fn allowed_topology_requirements(
     class: &mut StorageClass,
 ) -> impl Iterator<Item = &mut TopologySelectorLabelRequirement> {
     class
@@ -67,23 +72,23 @@ pub(super) fn allowed(
 }
 
 /// Puts the zones of a volume into its node affinity, under the driver's key.
-pub(super) fn volume_to_csi(
+pub(super) fn pv_zones_to_csi(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
     driver_key: &str,
 ) {
-    let terms = terms(spec);
-    let keys = keys_in_use(metadata, terms);
-    if !values(terms, keys.region).is_empty() {
-        rename(terms, keys.region, STABLE.region);
+    let terms = node_selector_terms(spec);
+    let keys = label_keys_in_use(metadata, terms);
+    if !values_of_key(terms, keys.region).is_empty() {
+        rename_key(terms, keys.region, STABLE_KEYS.region);
     }
-    if !values(terms, keys.zone).is_empty() {
-        rename(terms, keys.zone, driver_key);
+    if !values_of_key(terms, keys.zone).is_empty() {
+        rename_key(terms, keys.zone, driver_key);
         return;
     }
 
     // The oldest volumes have their zones only in a label.
-    let zones = label(metadata, keys.zone).unwrap_or_default().split(SEPARATOR);
+    let zones = label_value(metadata, keys.zone).unwrap_or_default().split(ZONE_SEPARATOR);
     let zones: BTreeSet<_> = zones.map(str::trim).filter(|zone| !zone.is_empty()).collect();
     if !zones.is_empty() {
         let terms = &mut spec
@@ -96,36 +101,37 @@ pub(super) fn volume_to_csi(
             terms.push(NodeSelectorTerm::default());
         }
         for term in terms {
-            require(term, driver_key, zones.iter().map(|&zone| zone.into()).collect());
+            add_requirement(term, driver_key, zones.iter().map(|&zone| zone.into()).collect());
         }
     }
 }
 
 /// Replaces the driver's key with the well-known zone and region, and labels the volume with both.
-pub(super) fn volume_from_csi(
+pub(super) fn pv_zones_from_csi(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
     driver_key: &str,
-    region_of: ZoneToRegion,
+    region_of_zone: ZoneToRegion,
 ) -> Result<(), String> {
-    let terms = terms(spec);
-    let keys = keys_in_use(metadata, terms);
-    rename(terms, driver_key, keys.zone);
-    for term in terms.iter_mut().filter(|term| !has_key(term, keys.region)) {
+    let terms = node_selector_terms(spec);
+    let keys = label_keys_in_use(metadata, terms);
+    rename_key(terms, driver_key, keys.zone);
+    for term in terms.iter_mut().filter(|term| !term_has_key(term, keys.region)) {
         let region =
-            common_region(&values(std::slice::from_ref(term), keys.zone), region_of)?.to_owned();
-        require(term, keys.region, vec![region]);
+            common_region(&values_of_key(std::slice::from_ref(term), keys.zone), region_of_zone)?
+                .to_owned();
+        add_requirement(term, keys.region, vec![region]);
     }
 
     let mut add_label = |key: &str, value: String| {
         metadata.labels.get_or_insert_default().entry(key.into()).or_insert(value);
     };
-    if let [region] = values(terms, keys.region)[..] {
+    if let [region] = values_of_key(terms, keys.region)[..] {
         add_label(keys.region, region.into());
     }
-    let zones = values(terms, keys.zone);
+    let zones = values_of_key(terms, keys.zone);
     if !zones.is_empty() {
-        add_label(keys.zone, zones.join(SEPARATOR));
+        add_label(keys.zone, zones.join(ZONE_SEPARATOR));
     }
     Ok(())
 }
@@ -133,36 +139,39 @@ pub(super) fn volume_from_csi(
 /// The region that contains all the zones.
 pub(super) fn common_region<'a>(
     zones: &[&'a str],
-    region_of: ZoneToRegion,
+    region_of_zone: ZoneToRegion,
 ) -> Result<&'a str, String> {
-    let mut regions = zones.iter().map(|zone| region_of(zone));
+    let mut regions = zones.iter().map(|zone| region_of_zone(zone));
     let region =
         regions.next().flatten().filter(|&first| regions.all(|other| other == Some(first)));
     region.ok_or_else(|| format!("expected valid zones of one region, got {zones:?}"))
 }
 
-pub(super) fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+pub(super) fn label_value<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-fn keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> TopologyLabelKeys {
-    let of_affinity =
-        [STABLE, BETA].into_iter().find(|keys| terms.iter().any(|term| has_key(term, keys.zone)));
-    let of_labels = [STABLE, BETA].into_iter().find(|keys| label(metadata, keys.zone).is_some());
-    of_affinity.or(of_labels).unwrap_or(STABLE)
+fn label_keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> TopologyLabelKeys {
+    let of_affinity = [STABLE_KEYS, BETA_KEYS]
+        .into_iter()
+        .find(|keys| terms.iter().any(|term| term_has_key(term, keys.zone)));
+    let of_labels = [STABLE_KEYS, BETA_KEYS]
+        .into_iter()
+        .find(|keys| label_value(metadata, keys.zone).is_some());
+    of_affinity.or(of_labels).unwrap_or(STABLE_KEYS)
 }
 
-fn terms(spec: &mut PersistentVolumeSpec) -> &mut [NodeSelectorTerm] {
+fn node_selector_terms(spec: &mut PersistentVolumeSpec) -> &mut [NodeSelectorTerm] {
     let required = spec.node_affinity.as_mut().and_then(|affinity| affinity.required.as_mut());
     required.map(|selector| selector.node_selector_terms.as_mut_slice()).unwrap_or_default()
 }
 
-fn has_key(term: &NodeSelectorTerm, key: &str) -> bool {
+fn term_has_key(term: &NodeSelectorTerm, key: &str) -> bool {
     term.match_expressions.iter().flatten().any(|label| label.key == key)
 }
 
 /// The values of a key in all terms, sorted and without duplicates.
-fn values<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
+fn values_of_key<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
     let labels = terms
         .iter()
         .flat_map(|term| term.match_expressions.iter().flatten())
@@ -172,14 +181,14 @@ fn values<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
     values.into_iter().collect()
 }
 
-fn rename(terms: &mut [NodeSelectorTerm], from: &str, to: &str) {
+fn rename_key(terms: &mut [NodeSelectorTerm], from: &str, to: &str) {
     let labels = terms.iter_mut().flat_map(|term| term.match_expressions.iter_mut().flatten());
     for label in labels.filter(|label| label.key == from) {
         label.key = to.into();
     }
 }
 
-fn require(term: &mut NodeSelectorTerm, key: &str, values: Vec<String>) {
+fn add_requirement(term: &mut NodeSelectorTerm, key: &str, values: Vec<String>) {
     let requirement =
         NodeSelectorRequirement { key: key.into(), operator: "In".into(), values: Some(values) };
     term.match_expressions.get_or_insert_default().push(requirement);
