@@ -1,4 +1,17 @@
-//! Attaches volumes to nodes and detaches them: the job of external-attacher.
+//! Attaches volumes to nodes and detaches them, as external-attacher does.
+//!
+//! [`next_step`] derives the work from the state of each VolumeAttachment:
+//!
+//! - Not attached: the reconciler adds its finalizer to the PV and to the VolumeAttachment, records
+//!   the disk and the node ID in [`annotations`], calls ControllerPublishVolume, and sets
+//!   `status.attached`.
+//! - Attached: nothing is done, unless [`list_volumes_check`] finds that the driver disagrees.
+//! - Deleted, with our finalizer: [`detach`] calls ControllerUnpublishVolume, and removes the
+//!   finalizer. [`pv_finalizer`] later releases a deleted PV that has no VolumeAttachment left.
+//!
+//! The finalizer and the annotations are always written before the call, so that each volume that
+//! may be attached is detached again. A volume is detached only after its VolumeAttachment was
+//! deleted.
 
 mod annotations;
 mod detach;
@@ -41,6 +54,7 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::{csi_conversion, secrets};
 
+/// Starts all parts of the attacher. They run as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let attachments = Arc::new(AttachmentReconciler {
         context: context.clone(),
@@ -71,7 +85,7 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     }));
 }
 
-/// What a VolumeAttachment needs.
+/// The next action that the attacher has to take for a VolumeAttachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AttachmentStep {
     Nothing,
@@ -82,6 +96,9 @@ enum AttachmentStep {
     Detach,
 }
 
+/// Decides the next action for a VolumeAttachment.
+///
+/// `mismatch` says how the VolumeAttachment differed from the driver's last ListVolumes response.
 fn next_step(
     attachment: &VolumeAttachment,
     driver: &DriverInfo,
@@ -104,27 +121,33 @@ fn next_step(
     if is_protected { AttachmentStep::Detach } else { AttachmentStep::Nothing }
 }
 
+/// Returns whether the status of a VolumeAttachment says that the volume is attached.
 fn is_attached(attachment: &VolumeAttachment) -> bool {
     attachment.status.as_ref().is_some_and(|status| status.attached)
 }
 
-/// Whether the status shows an error of the attach, or of the detach after a deletion.
+/// Returns whether a VolumeAttachment's status has an error for its current operation: a detach
+/// error if the object is being deleted, and otherwise an attach error.
 fn has_error(attachment: &VolumeAttachment) -> bool {
     let is_deleted = attachment.metadata.deletion_timestamp.is_some();
     let Some(status) = &attachment.status else { return false };
     if is_deleted { status.detach_error.is_some() } else { status.attach_error.is_some() }
 }
 
-/// Keeps a VolumeAttachment until its volume is detached, and a PersistentVolume as long as one needs
-/// it.
+/// Returns the name of the attacher's finalizer for a driver.
+///
+/// The finalizer keeps a VolumeAttachment until its volume is detached, and keeps a PV as long as a
+/// VolumeAttachment refers to the PV.
 fn attacher_finalizer(driver: &DriverInfo) -> String {
     format!("external-attacher/{}", sanitize_name(&driver.name))
 }
 
+/// The reconciler that attaches and detaches the volume of each VolumeAttachment.
 struct AttachmentReconciler {
     context: ControllerContext,
     /// The VolumeAttachments that disagreed with ListVolumes at the last comparison.
     findings: Mutex<HashMap<ObjectId, AttachmentMismatch>>,
+    /// The VolumeAttachments from the watch that need work, which save a read in the first attempt.
     cache: Mutex<ObjectCache<VolumeAttachment>>,
     node_ids: NodeIdCache,
     disks: PvDiskIndex,
@@ -168,7 +191,8 @@ impl Reconciler for AttachmentReconciler {
         Ok(())
     }
 
-    /// Kubernetes copies the error from the VolumeAttachment to the events of the pod.
+    /// Writes the error into the status of the VolumeAttachment, from where Kubernetes copies it to
+    /// the events of the pod.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let ControllerContext { config, events, .. } = &self.context;
         let code = error
@@ -193,12 +217,15 @@ impl Reconciler for AttachmentReconciler {
 }
 
 impl AttachmentReconciler {
+    /// Decides the next action for a VolumeAttachment, using the last comparison with ListVolumes.
     fn next_step(&self, attachment: &VolumeAttachment) -> AttachmentStep {
         let finding = self.findings.lock().get(&ObjectId::from_object(attachment)).copied();
         next_step(attachment, &self.context.driver, finding)
     }
 
-    /// Attaches a volume that is attached already. Some drivers refuse that, so the error ends either way.
+    /// Attaches a volume that is already attached, to get its current publish context.
+    ///
+    /// Some drivers reject that call, so the old attach error is cleared even if the driver fails.
     async fn refresh_publish_context(
         &self,
         attachment: &VolumeAttachment,
@@ -212,7 +239,9 @@ impl AttachmentReconciler {
         }
     }
 
-    /// Returns the attachment after the last write.
+    /// Attaches the volume of a VolumeAttachment, and returns the object with its new status.
+    ///
+    /// If the driver does not attach volumes, only the status is written.
     async fn attach(
         &self,
         attachment: &VolumeAttachment,
@@ -277,7 +306,8 @@ impl AttachmentReconciler {
         Ok(saved)
     }
 
-    /// Adds the finalizer, and records the disk and the machine.
+    /// Adds the finalizer to a VolumeAttachment, and records the disk and the node ID in its
+    /// annotations.
     async fn protect_attachment(
         &self,
         attachment: &VolumeAttachment,
@@ -302,9 +332,10 @@ impl AttachmentReconciler {
         saved.map(drop).map_err(ReconcileError::from_write_error)
     }
 
-    /// The volume that has to be attached. Without a name if a pod describes it.
+    /// Reads the PV of a VolumeAttachment. For an inline volume, returns a PV without a name.
     ///
-    /// `protects` gives it our finalizer, and the response to that spares a read.
+    /// If `adds_finalizer` is true, the PV also gets our finalizer. The response to that patch
+    /// contains the PV, which saves a read.
     async fn source_pv(
         &self,
         attachment: &VolumeAttachment,
@@ -349,6 +380,7 @@ impl AttachmentReconciler {
         }
     }
 
+    /// Merges fields into the status of a VolumeAttachment, and returns the updated object.
     async fn patch_status(
         &self,
         id: &ObjectId,

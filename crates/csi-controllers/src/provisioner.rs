@@ -1,4 +1,15 @@
-//! Creates and deletes volumes, and publishes the free capacity: the job of external-provisioner.
+//! Creates and deletes volumes, and publishes the free capacity, as external-provisioner does.
+//!
+//! The provisioner runs either once for the whole cluster, or on each node for that node's local
+//! volumes. It has these parts:
+//!
+//! - [`pvcs`] calls CreateVolume for each pending PVC, and creates the PV.
+//! - [`unfinished_volumes`] remembers each CreateVolume call until its outcome is known.
+//! - [`source_protection`] keeps the source of a clone or restore from being deleted.
+//! - [`deletion`] calls DeleteVolume for each released PV.
+//! - [`capacity`] publishes CSIStorageCapacity objects for the scheduler.
+//! - [`node_assignment`] selects a node for PVCs of local volumes with immediate binding.
+//! - [`no_capacity`] tells the user why no node has capacity for a PVC of a local volume.
 
 mod capacity;
 mod create_request;
@@ -31,13 +42,16 @@ use crate::volumes::topology::NodeLocationCache;
 #[doc(hidden)]
 pub const PROVISIONER_STATE_DIR: &str = "unfinished-volumes";
 
-/// What the provisioner keeps while it does not run.
+/// The provisioner's state that outlives a restart of the controllers or a change of the leader.
 pub(crate) struct Provisioner {
     unfinished: UnfinishedVolumes,
+    /// The API server client for CSIStorageCapacity objects.
     capacity_client: Client,
 }
 
 impl Provisioner {
+    /// Creates the provisioner's state, and loads the unfinished CreateVolume calls from the state
+    /// directory if there is one.
     pub(crate) fn open(config: &ResolvedConfig, capacity_client: Client) -> io::Result<Self> {
         let dir =
             config.state_dir.as_ref().filter(|_| config.runs_controller(Controller::Provisioner));
@@ -45,17 +59,21 @@ impl Provisioner {
         Ok(Self { unfinished, capacity_client })
     }
 
-    /// Another replica may work on the pending PVCs from now on.
+    /// Records that this replica is no longer the leader, so that another replica may now work on
+    /// the pending PVCs.
     pub(crate) fn on_handover(&self) {
         self.unfinished.on_handover();
     }
 
-    /// Whether a PVC was deleted while its CreateVolume was unfinished. No other replica knows that PVC.
+    /// Returns whether a PVC was deleted while its CreateVolume call was unfinished.
+    ///
+    /// The volume of such a PVC is orphaned, because no other replica knows about the call.
     pub(crate) fn has_orphaned_volumes(&self) -> bool {
         !self.unfinished.deleted_pvc_ids().is_empty()
     }
 
-    /// Creates PVs for such volumes, so that the leader deletes them. This needs no Lease.
+    /// Starts to create PVs for the [orphaned volumes](Self::has_orphaned_volumes), so that the
+    /// leader deletes the volumes. This work does not need the Lease.
     pub(crate) fn finish_orphaned_volumes(
         &self,
         context: &ControllerContext,
@@ -65,6 +83,7 @@ impl Provisioner {
         pvcs::finish_orphans(context, watches, &self.unfinished, protection);
     }
 
+    /// Starts all parts of the provisioner. They run as long as `watches` runs.
     pub(crate) fn start(&self, context: &ControllerContext, watches: &mut SharedWatches) {
         let (classes, locations) =
             (StorageClassCache::watch(context, watches), Arc::<NodeLocationCache>::default());

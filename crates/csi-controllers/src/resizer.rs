@@ -1,4 +1,4 @@
-//! Expands volumes and changes their attributes: the job of external-resizer.
+//! Expands volumes and changes their attributes, as external-resizer does.
 
 mod bound_pvcs;
 mod expansion;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::shared_watches::SharedWatches;
 
+/// Starts the reconcilers that expand and modify volumes. They run as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let limited = |limit: Option<Duration>| {
         let driver_client = limit

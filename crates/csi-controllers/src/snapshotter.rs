@@ -1,4 +1,12 @@
-//! Creates and deletes snapshots and groups of them: the job of csi-snapshotter.
+//! Creates and deletes snapshots and group snapshots, as csi-snapshotter does.
+//!
+//! Kubernetes' snapshot-controller turns each VolumeSnapshot into a VolumeSnapshotContent, and each
+//! VolumeGroupSnapshot into a VolumeGroupSnapshotContent. The same code handles both kinds, and
+//! calls such an object a "content".
+//!
+//! For each kind, the snapshotter waits until the cluster has the CRD, and then watches the
+//! contents. [`snapshot_content`] decides what a content needs, and [`reconciler`] does the work.
+//! On a node, [`node_adoption`] first finds out which contents belong to that node.
 
 mod driver_calls;
 mod group_readiness;
@@ -29,9 +37,10 @@ use crate::runtime::node_count::NodeCount;
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::shared_watches::SharedWatches;
 
-/// How often to look whether the cluster has the CRDs, and how much longer for each node.
+/// How often the snapshotter checks whether the cluster has the snapshot CRDs.
 const CRD_POLL_INTERVAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
 
+/// Starts to manage snapshots and group snapshots. The work continues as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let ControllerContext { driver, config, .. } = context;
     let has_snapshots = driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
@@ -55,7 +64,8 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     }
 }
 
-/// Manages the contents of the first of some versions that the cluster has.
+/// Starts the reconciler and the watches for either VolumeSnapshotContents or
+/// VolumeGroupSnapshotContents. It uses the first of `api_versions` that the cluster serves.
 fn manage_contents(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -110,6 +120,7 @@ fn manage_contents(
     });
 }
 
+/// Waits until snapshot contents can be listed in one of `api_versions`, and returns that version.
 async fn wait_for_crds(
     context: &ControllerContext,
     versions: &[SnapshotKind],

@@ -1,4 +1,4 @@
-//! Facts about the driver and its volumes that several controllers need.
+//! Code about the driver and its volumes that several controllers share.
 
 pub(crate) mod attached_pvs;
 pub(crate) mod attributes_class;

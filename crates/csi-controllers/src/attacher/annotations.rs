@@ -1,7 +1,7 @@
-//! Which disk was attached to which machine.
+//! Records in a VolumeAttachment's annotations which disk was attached to which machine.
 //!
-//! A PV can be replaced by one with another disk, and a node by another machine with the same name. So
-//! the VolumeAttachment records what the driver was asked for.
+//! A PV can be replaced by a PV with another disk, and a node by another machine with the same
+//! name. The VolumeAttachment therefore records the IDs that were sent to the driver.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +14,18 @@ use crate::api::error::ReconcileError;
 use crate::api::well_known_names::NODE_ID_ANNOTATION;
 use crate::volumes::csi_conversion;
 
+/// The VolumeAttachment annotation that records the volume handle of the attached disk.
 pub(super) const VOLUME_HANDLE_ANNOTATION: &str = "csi-identity/volume-handle";
-/// As `namespace/name`.
+/// The VolumeAttachment annotation that records the Secret for the attach, as `namespace/name`.
 const PUBLISH_SECRET_ANNOTATION: &str = "csi-identity/publish-secret";
-/// The VolumeAttachment for which the annotations were written. Backup tools copy annotations.
+/// The annotation that records the UID of the VolumeAttachment for which the other annotations were
+/// written. It reveals a copy, because backup tools copy annotations but not the UID.
 const ATTACHMENT_UID_ANNOTATION: &str = "csi-identity/attachment-uid";
-/// A JSON list of the machines that had the node's name before. Only older releases write it.
+/// The VolumeAttachment annotation with a JSON list of the node IDs of earlier machines that had
+/// the node's name. Only older releases write this annotation.
 const EARLIER_NODE_IDS_ANNOTATION: &str = "csi-identity/earlier-node-ids";
 
-/// What it takes to detach a disk.
+/// The volume handle and the Secret that are needed to detach a disk.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct DiskReference {
     pub(super) handle: Box<str>,
@@ -30,13 +33,16 @@ pub(super) struct DiskReference {
 }
 
 impl DiskReference {
+    /// Returns the disk that a PV refers to. Fails if the PV cannot be translated to CSI.
     pub(super) fn from_pv(volume: &PersistentVolume) -> Result<Self, ReconcileError> {
         let csi = csi_conversion::csi_source(volume)?;
         let secret = csi.controller_publish_secret_ref.clone().map(Box::new);
         Ok(Self { handle: csi.volume_handle.as_str().into(), secret })
     }
 
-    /// None if external-attacher or an older release has attached it.
+    /// Returns the disk that the annotations of a VolumeAttachment record.
+    ///
+    /// Returns None if external-attacher or an older release has attached the volume.
     pub(super) fn from_annotations(attachment: &VolumeAttachment) -> Option<Self> {
         let annotations = attachment.annotations();
         let secret =
@@ -48,7 +54,9 @@ impl DiskReference {
     }
 }
 
-/// A merge patch for the annotations. It is empty if they record this disk and machine already.
+/// Returns the merge patch that records a disk and a node ID in a VolumeAttachment's annotations.
+///
+/// The patch is empty if the annotations are already correct.
 pub(super) fn annotation_changes(
     attachment: &VolumeAttachment,
     disk: &DiskReference,
@@ -68,7 +76,8 @@ pub(super) fn annotation_changes(
     wanted
 }
 
-/// Says why the annotations may have been written for another object, such as one in another cluster.
+/// Returns the reason why a VolumeAttachment's annotations may have been copied from another
+/// object, for example from another cluster. Returns None if the annotations can be trusted.
 pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Option<&'static str> {
     let annotations = attachment.annotations();
     if let Some(uid) = annotations.get(ATTACHMENT_UID_ANNOTATION) {
@@ -84,7 +93,7 @@ pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Optio
     )
 }
 
-/// All machines that the annotations name.
+/// Returns all node IDs that the annotations of a VolumeAttachment record. The latest ID is last.
 pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     let annotations = attachment.annotations();
     let earlier = annotations
@@ -95,7 +104,8 @@ pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     ids
 }
 
-/// Whether the PV surely has another disk than the VolumeAttachment was created for.
+/// Returns whether a PV certainly refers to another disk than the disk for which the
+/// VolumeAttachment was created.
 pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
     let recorded = attachment.annotations().get(VOLUME_HANDLE_ANNOTATION);
     let Ok(csi) = csi_conversion::csi_source(volume) else { return recorded.is_some() };
@@ -111,7 +121,10 @@ pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, volume: &Persiste
     }
 }
 
-/// Kubernetes names a VolumeAttachment by a hash of handle, driver and node. Other names fit all disks.
+/// Returns whether the name of a VolumeAttachment is consistent with a volume handle.
+///
+/// Kubernetes derives the name from a hash of the handle, the driver and the node. A name of any
+/// other form matches every handle.
 pub(super) fn name_matches_handle(attachment: &VolumeAttachment, handle: &str) -> bool {
     let name = attachment.name_any();
     let Some(hash) = name.strip_prefix("csi-").filter(|hash| hash.len() == 64) else { return true };

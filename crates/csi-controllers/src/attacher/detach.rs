@@ -1,7 +1,8 @@
-//! Detaches the disk of a deleted VolumeAttachment, and reports the attachments that may remain.
+//! Detaches the disk of a deleted VolumeAttachment, and reports disks that may stay attached.
 //!
-//! Kubernetes deletes a VolumeAttachment when its node no longer uses the disk. That says nothing about
-//! another machine, and a removed finalizer says nothing at all. So these cases only get a warning.
+//! Kubernetes deletes a VolumeAttachment when its node no longer uses the disk. The deletion does
+//! not prove that any other machine has stopped using the disk, and a finalizer that somebody has
+//! removed proves nothing at all. In these cases, the attacher only emits a warning.
 
 use csi_identity::ControllerCapability::PublishUnpublishVolume;
 use csi_proto::csi::v1::ControllerUnpublishVolumeRequest;
@@ -20,7 +21,10 @@ use crate::runtime::context::ControllerContext;
 use crate::volumes::{csi_conversion, secrets};
 
 impl AttachmentReconciler {
-    /// Returns the VolumeAttachment as it is afterwards, unless it is gone.
+    /// Detaches the volume of a deleted VolumeAttachment, and removes our finalizer.
+    ///
+    /// Returns the updated VolumeAttachment. If the object is now gone, returns its last version
+    /// without the finalizer.
     pub(super) async fn detach(
         &self,
         mut attachment: Box<VolumeAttachment>,
@@ -59,7 +63,9 @@ impl AttachmentReconciler {
         self.patch_status(&ObjectId::from_object(&*attachment), status).await
     }
 
-    /// Records whose volume has failed to detach. A detach that works does not read its PV.
+    /// Tells the outage detection the namespace of the PVC whose volume has failed to detach.
+    ///
+    /// This happens only after a failure, so that a successful detach does not have to read the PV.
     async fn record_pvc_namespace(&self, attachment: &VolumeAttachment) {
         if !call_tracking::has_call_namespace()
             && let Ok(volume) = self.source_pv(attachment, false).await
@@ -68,8 +74,11 @@ impl AttachmentReconciler {
         }
     }
 
-    /// Takes a VolumeAttachment that is gone. Somebody may have removed its finalizer, or its deletion
-    /// may have begun just before it got the finalizer.
+    /// Reports a possible leak if a VolumeAttachment has disappeared before its volume was
+    /// detached.
+    ///
+    /// Somebody may have removed the finalizer, or the deletion may have begun just before the
+    /// finalizer was added.
     pub(super) fn report_unless_detached(&self, attachment: &VolumeAttachment) {
         let (driver, finalizers) = (&self.context.driver, attachment.finalizers());
         // Another finalizer has kept the object after an earlier attacher detached the volume.
@@ -85,6 +94,8 @@ impl AttachmentReconciler {
         }
     }
 
+    /// Reports a possible leak if the annotations of a VolumeAttachment record any node ID other
+    /// than `current_node_id`, because the disk may still be attached to that machine.
     pub(super) fn report_earlier_machines(
         &self,
         attachment: &VolumeAttachment,
@@ -98,6 +109,7 @@ impl AttachmentReconciler {
         self.report_leak(attachment, Some(disk), &earlier, reason);
     }
 
+    /// Emits a warning that a disk may still be attached to the given machines, if there are any.
     fn report_leak(
         &self,
         attachment: &VolumeAttachment,
@@ -121,7 +133,11 @@ impl AttachmentReconciler {
         self.context.events.report_leak(attachment.object_ref(&()), &text);
     }
 
-    /// The disk and the node ID for the call. Returns None after a warning if the call is not safe.
+    /// Decides which disk to detach from which machine.
+    ///
+    /// The PV and the CSINode are used if both are still valid. The annotations replace only one of
+    /// them, and only if the VolumeAttachment is not a copy. If no detach is safe, this emits a
+    /// warning and returns None.
     async fn detach_target(
         &self,
         attachment: &VolumeAttachment,
@@ -151,7 +167,10 @@ impl AttachmentReconciler {
         Ok(None)
     }
 
-    /// None if the PV no longer has the disk that was attached.
+    /// Returns the disk of a VolumeAttachment's PV, or None if the PV was deleted or no longer
+    /// refers to the disk that was attached.
+    ///
+    /// A missing PV is an error if the annotations record no disk.
     async fn attached_disk_of_pv(
         &self,
         attachment: &VolumeAttachment,

@@ -1,7 +1,8 @@
-//! Compares the VolumeAttachments with ListVolumes.
+//! Periodically compares the VolumeAttachments with the driver's response to ListVolumes.
 //!
-//! That finds volumes that somebody has detached in the console of a cloud, and calls that have worked
-//! after their timeout. A finding only decides when the worker calls the driver. It never detaches.
+//! The comparison finds volumes that somebody has detached in the console of a cloud, and calls
+//! that have succeeded after their timeout. A mismatch only decides when the reconciler calls the
+//! driver. It never causes a detach.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -29,24 +30,27 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 
-/// How ListVolumes disagrees with a VolumeAttachment.
+/// The way in which the driver's ListVolumes response disagrees with a VolumeAttachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AttachmentMismatch {
-    /// The volume is attached for Kubernetes, but not for the driver.
+    /// The VolumeAttachment says that the volume is attached, but the driver says that it is not.
     Lost,
-    /// The attach or detach has an error, but has worked in the storage.
+    /// The VolumeAttachment has an attach or detach error, but the driver shows that the operation
+    /// has succeeded.
     Completed,
 }
 
-/// What the watches show, so that a comparison costs no request.
+/// The VolumeAttachments, disks and node IDs from the watches, so that a comparison with
+/// ListVolumes needs no request to the API server.
 struct ComparisonInputs {
     attachments: WatchIndex<Arc<ExpectedAttachment>>,
     disks: PvDiskIndex,
-    /// By the name of the node.
+    /// The driver's ID of each node, by the name of the node.
     node_ids: WatchIndex<Box<str>>,
 }
 
-/// A VolumeAttachment that is attached, or whose call has failed.
+/// The fields of a VolumeAttachment that are compared with ListVolumes. They are kept only if the
+/// volume is attached, or if its last call has failed.
 struct ExpectedAttachment {
     uid: Option<String>,
     state: AttachmentState,
@@ -56,29 +60,32 @@ struct ExpectedAttachment {
     node_id: Option<Box<str>>,
 }
 
+/// The result of the last attach or detach, according to the status of a VolumeAttachment.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum AttachmentState {
     Attached,
-    /// The volume was lost, and attaching it again has failed.
+    /// The driver had lost the attachment, and attaching the volume again has failed.
     ReattachFailed,
     AttachFailed,
     DetachFailed,
 }
 
+/// The volume of a VolumeAttachment, identified by its handle or by its PV.
 enum VolumeReference {
     Handle(Box<str>),
-    /// The name of the PV, if the attachment has recorded no handle.
+    /// The name of the PV, which is used if the VolumeAttachment records no volume handle.
     Pv(Box<str>),
 }
 
-/// Whether the driver knows where its volumes are.
+/// Returns whether a driver attaches volumes, and lists the nodes to which they are attached.
 pub(super) fn is_supported_by(driver: &DriverInfo) -> bool {
     [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
         .into_iter()
         .all(|it| driver.has_capability(it))
 }
 
-/// Compares again and again, if that is possible.
+/// Starts the task that periodically compares the VolumeAttachments with ListVolumes, if the driver
+/// supports that.
 pub(super) fn start(
     watches: &mut SharedWatches,
     attachments: Arc<AttachmentReconciler>,
@@ -103,6 +110,7 @@ pub(super) fn start(
     });
 }
 
+/// Passes the result of a comparison to the reconciler, and queues the affected VolumeAttachments.
 fn queue_mismatches(
     findings: HashMap<ObjectId, AttachmentMismatch>,
     attachments: &AttachmentReconciler,
@@ -123,6 +131,7 @@ fn queue_mismatches(
 }
 
 impl ComparisonInputs {
+    /// Creates the indexes, which the watches of VolumeAttachments and CSINodes keep up to date.
     fn watch(context: &ControllerContext, watches: &mut SharedWatches, disks: PvDiskIndex) -> Self {
         let (attachments, node_ids) = (WatchIndex::default(), WatchIndex::default());
         let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
@@ -149,6 +158,7 @@ impl ComparisonInputs {
         Self { attachments, disks, node_ids }
     }
 
+    /// Calls ListVolumes, and returns the VolumeAttachments that disagree with the response.
     async fn find_mismatches(
         &self,
         context: &ControllerContext,
@@ -180,7 +190,9 @@ impl ComparisonInputs {
         Ok(findings)
     }
 
-    /// None if the disk or the machine is unknown.
+    /// Returns whether ListVolumes shows the volume of a VolumeAttachment on its node.
+    ///
+    /// Returns None if the volume handle or the node ID is unknown.
     fn is_published(
         &self,
         expected: &ExpectedAttachment,
@@ -204,6 +216,7 @@ impl ComparisonInputs {
         Some(published.get(&handle).is_some_and(|nodes| nodes.iter().any(|it| **it == *node_id)))
     }
 
+    /// Returns the volume handle of a PV from the watch, and logs a warning if the PV is missing.
     fn handle_of_pv(&self, pv: &str) -> Option<Box<str>> {
         let disk = self.disks.get(pv);
         if disk.is_none() && self.disks.is_complete() {
@@ -214,6 +227,9 @@ impl ComparisonInputs {
 }
 
 impl ExpectedAttachment {
+    /// Extracts the fields for the comparison from a VolumeAttachment.
+    ///
+    /// Returns None if the VolumeAttachment is for another driver, or has no result to compare yet.
     fn from_attachment(attachment: &VolumeAttachment, driver: &DriverInfo) -> Option<Self> {
         if !driver.owns_attachment(attachment) {
             return None;
@@ -241,10 +257,10 @@ impl ExpectedAttachment {
     }
 }
 
-/// The node IDs of each volume handle.
+/// The IDs of the nodes to which each volume is attached, by volume handle.
 type PublishedNodeIds = HashMap<String, Vec<String>>;
 
-/// The nodes on which the driver has each volume.
+/// Reads all pages of ListVolumes, and returns the nodes to which each volume is attached.
 async fn list_published_node_ids(
     context: &ControllerContext,
 ) -> Result<PublishedNodeIds, ReconcileError> {

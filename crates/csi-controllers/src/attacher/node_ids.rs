@@ -1,4 +1,4 @@
-//! What the driver calls a node.
+//! Looks up the driver's ID of a node in the node's CSINode.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,17 +13,21 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::runtime::context::ControllerContext;
 
-/// Long enough for the volumes of a drained node, and about as late as a watch can be.
+/// How long a node ID is cached. The time is long enough for the volumes of a drained node to share
+/// one request, and is about the delay that a watch can have.
 const NODE_ID_MAX_AGE: Duration = Duration::from_millis(500);
 
-/// The responses of the last moment. A watch would keep all nodes of the cluster.
+/// A very short-lived cache of the driver's node IDs, by node name. It replaces a watch, which
+/// would keep all nodes of the cluster in memory.
 #[derive(Default)]
 pub(super) struct NodeIdCache(Mutex<HashMap<String, (Instant, NodeIdLookup)>>);
 
-/// Workers that ask at the same time share one request.
+/// The result of one lookup of a node ID. Concurrent workers share the lookup and its request.
 type NodeIdLookup = Arc<OnceCell<Option<String>>>;
 
 impl NodeIdCache {
+    /// Returns the driver's ID of a node, or None if the node has no CSINode or the driver is not
+    /// registered there.
     pub(super) async fn get(
         &self,
         context: &ControllerContext,

@@ -1,4 +1,4 @@
-//! The disks of the driver's PVs, as the watch shows them.
+//! Keeps the disk of each of the driver's PVs in memory, so that a detach need not read the PV.
 
 use std::sync::Arc;
 
@@ -11,12 +11,15 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
-/// By the name of the PV: its disk, and whether the PV has our finalizer.
+/// The disks of the driver's PVs by PV name, as the watch has shown them. Clones share the index.
 #[derive(Clone)]
 pub(super) struct PvDiskIndex(WatchIndex<(DiskReference, bool)>);
 
 impl PvDiskIndex {
-    /// Keeps a PV without our finalizer only if the attacher `compares` it with the driver's list.
+    /// Creates an index that the watch of PVs keeps up to date.
+    ///
+    /// PVs without the attacher's finalizer are indexed only if `includes_unprotected` is true.
+    /// Only the comparison with ListVolumes needs those PVs.
     pub(super) fn watch(
         driver: &Arc<DriverInfo>,
         compares: bool,
@@ -36,15 +39,17 @@ impl PvDiskIndex {
         Self(disks)
     }
 
+    /// Returns whether the watch has listed all PVs.
     pub(super) fn is_complete(&self) -> bool {
         self.0.is_complete()
     }
 
+    /// Returns the disk of a PV, or None if the PV is not in the index.
     pub(super) fn get(&self, pv: &str) -> Option<DiskReference> {
         self.0.get(pv).map(|(disk, _)| disk)
     }
 
-    /// None unless the PV has our finalizer.
+    /// Returns the disk of a PV, but only if the PV has the attacher's finalizer.
     pub(super) fn get_if_protected(&self, pv: &str) -> Option<DiskReference> {
         self.0.get(pv).and_then(|(disk, is_protected)| is_protected.then_some(disk))
     }

@@ -1,4 +1,4 @@
-//! Removes the finalizer from a deleted PersistentVolume when its last VolumeAttachment has gone.
+//! Removes the attacher's finalizer from a deleted PV after its last VolumeAttachment is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,11 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::attached_pvs::AttachedPvs;
 use crate::volumes::driver_info::DriverInfo;
 
-/// Usually a change comes first.
+/// How often a deleted PV checks whether it is still attached. Usually the deletion of the
+/// VolumeAttachment wakes the PV earlier.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
+/// Starts the reconciler that removes the attacher's finalizer from deleted PVs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let worker =
         PvFinalizerReconciler { context: context.clone(), attached: watches.attached_pvs() };
@@ -37,11 +39,13 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     }));
 }
 
+/// The reconciler that removes the attacher's finalizer from a deleted PV that is not attached.
 struct PvFinalizerReconciler {
     context: ControllerContext,
     attached: AttachedPvs,
 }
 
+/// Returns whether a PV is being deleted and still has the attacher's finalizer.
 fn is_blocked_by_attacher_finalizer(volume: &PersistentVolume, driver: &DriverInfo) -> bool {
     volume.metadata.deletion_timestamp.is_some()
         && volume.finalizers().contains(&attacher_finalizer(driver))

@@ -1,4 +1,9 @@
 //! Publishes the free capacity of each StorageClass in each topology segment, for the scheduler.
+//!
+//! One task keeps one CSIStorageCapacity object for each pair of a StorageClass and a segment.
+//! Watches and other controllers report a [`CapacityChange`], and the task then calls GetCapacity
+//! for the affected pairs. The task also refreshes all pairs at the poll interval, and when the
+//! driver's health changes. After an error, it reads the objects from the API server again.
 
 mod owner;
 mod published_objects;
@@ -30,12 +35,13 @@ use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::ownership::affinity_matches;
 use crate::volumes::topology::NodeLocationCache;
 
-/// Many volumes at once need no more than some updates a second.
+/// The delay after each refresh, so that a burst of volumes causes only a few updates per second.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Keeps the objects right: those that a change concerns at once, and all at an interval.
+/// Starts to publish CSIStorageCapacity objects, if the flags and the driver allow it.
 ///
-/// They go with their owner. On a node that is the pod of the driver, and so they go with the node.
+/// Kubernetes deletes the objects together with their owner. On a node, the owner is the driver's
+/// pod, so the objects disappear when the node is deleted.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -110,11 +116,13 @@ pub(super) fn start(
     });
 }
 
+/// The task that calls GetCapacity and writes the CSIStorageCapacity objects.
 struct CapacityPublisher {
     context: ControllerContext,
     api: Api<CSIStorageCapacity>,
     classes: StorageClassCache,
     locations: Arc<NodeLocationCache>,
+    /// The owner reference for the CSIStorageCapacity objects, if an owner was found.
     owner: Option<OwnerReference>,
     /// Of the objects, as the watch has shown them.
     versions: WatchIndex<String>,
@@ -124,6 +132,7 @@ struct CapacityPublisher {
 type CapacityState<'a> = (PublishedCapacities<'a>, Vec<Topology>);
 
 impl CapacityPublisher {
+    /// Refreshes the published capacity after each change and at each poll, and retries failures.
     async fn run(&self) -> Infallible {
         let ControllerContext { config, capacity_changes, mut driver_watch, .. } =
             self.context.clone();
@@ -175,6 +184,8 @@ impl CapacityPublisher {
         }
     }
 
+    /// Deletes obsolete CSIStorageCapacity objects, creates missing ones, and updates the objects
+    /// that `changes` affects. Returns the state for the next refresh.
     async fn refresh<'a>(
         &'a self,
         state: Option<CapacityState<'a>>,
@@ -223,6 +234,7 @@ impl CapacityPublisher {
         result.map(|()| (objects, segments))
     }
 
+    /// Returns the topology segments for which this process publishes the capacity.
     async fn topology_segments(&self) -> Result<Vec<Topology>, ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
         match driver.local_topology() {
@@ -231,7 +243,9 @@ impl CapacityPublisher {
         }
     }
 
-    /// None if the capacity is unknown. Then its object stays as it is.
+    /// Calls GetCapacity for one StorageClass in one topology segment.
+    ///
+    /// Returns None if the capacity is unknown. The CSIStorageCapacity object then stays unchanged.
     async fn query_capacity(
         &self,
         class: &StorageClass,
@@ -257,6 +271,7 @@ impl CapacityPublisher {
     }
 }
 
+/// Returns whether a change can affect the capacity of a StorageClass in a topology segment.
 fn change_affects(change: &CapacityChange, class: &StorageClass, segment: &Topology) -> bool {
     match change {
         CapacityChange::Everything => true,

@@ -1,4 +1,4 @@
-//! From a PVC to the call that creates its volume, and from the response to the PersistentVolume.
+//! Builds the CreateVolume request for a PVC, and the PV from the driver's response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,36 +32,42 @@ use crate::volumes::parameters::{extra_metadata_parameters, parameters_for_drive
 use crate::volumes::secrets::{PlaceholderValues, VolumeSecretRefs};
 use crate::volumes::topology::{AccessibilityRequirements, check_allowed_topologies};
 
+/// The StorageClass parameter that sets the filesystem type of new volumes.
 const FS_TYPE_PARAMETER: &str = "csi.storage.k8s.io/fstype";
 
-/// All that a volume is made from.
+/// All inputs for creating the volume and the PV of one PVC.
 ///
-/// It is kept until the result is certain, so that a repeated call asks for the same, whatever has
-/// happened to the PVC. Its fields are the format of the files in `--state-dir`. Each volume needs
-/// a clone, so clones share the large fields.
+/// The request is kept until the outcome of CreateVolume is known. A retry therefore sends the same
+/// call, whatever has happened to the PVC. The serialized fields are the format of the files in
+/// `--state-dir`. The request is cloned for each volume, so the large fields are in an `Arc`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ProvisioningRequest {
     pub(super) claim: ObjectReference,
-    /// Name of the PersistentVolume, and of the volume in the driver. external-provisioner would choose
-    /// the same.
+    /// The name of the PV and of the volume in the driver. external-provisioner would choose the
+    /// same name.
     pub(super) name: String,
+    /// The spec of the PVC.
     pub(super) spec: Arc<PersistentVolumeClaimSpec>,
     pub(super) class: Arc<StorageClass>,
+    /// The PVC or VolumeSnapshot to clone or restore, or None for an empty volume.
     pub(super) source: Option<ResolvedSource>,
     /// The node that the scheduler has chosen.
     pub(super) node: Option<String>,
     /// Where the volume may be. Only used if the controllers work for the whole cluster.
     pub(super) places: Option<Arc<AccessibilityRequirements>>,
     pub(super) secrets: VolumeSecretRefs,
-    /// What the PVC's VolumeAttributesClass means for the driver.
+    /// The parameters of the PVC's VolumeAttributesClass.
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
+    /// The annotations of the PVC.
     pub(super) annotations: Arc<BTreeMap<String, String>>,
     /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) earlier: Vec<ProvisioningRequest>,
-    /// Cleared before the PV is written, because a pod may use the volume from then on. The files of
-    /// older releases lack this proof.
+    /// Whether it is certain that no PV was ever written for the volume, so that no pod has used
+    /// it.
+    ///
+    /// The field is cleared before the PV is written. It is false in the files of older releases.
     #[serde(default)]
     pub(super) never_had_pv: bool,
     /// The driver's response, while its PV could not be written.
@@ -69,28 +75,33 @@ pub(super) struct ProvisioningRequest {
     pub(super) created: Option<Arc<Volume>>,
 }
 
-/// Whether a PVC waits for a new volume.
+/// Returns whether a PVC waits for a new volume: it is neither bound nor being deleted.
 pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
     claim.metadata.deletion_timestamp.is_none() && !is_bound(claim)
 }
 
-/// Whether a PVC names its PV. That cannot be undone.
+/// Returns whether a PVC names its PV or is marked as bound. A binding cannot be undone.
 pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
     claim.annotations().contains_key(BIND_COMPLETED_ANNOTATION)
         || volume.is_some_and(|name| !name.is_empty())
 }
 
+/// Returns the name of a PVC's StorageClass, or an empty string if the PVC names none.
+///
+/// The deprecated annotation takes precedence over the field.
 pub(super) fn storage_class_name(claim: &PersistentVolumeClaim) -> String {
     let field = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
     claim.annotations().get(STORAGE_CLASS_ANNOTATION).or(field).cloned().unwrap_or_default()
 }
 
+/// Returns the name for a PVC's new PV and volume, which is derived from the PVC's UID.
 pub(super) fn generated_pv_name(claim: &PersistentVolumeClaim, config: &ResolvedConfig) -> String {
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
     name_from_uid(&config.volume_name_format.prefix, uid, config.volume_name_format.uid_digits)
 }
 
+/// Returns the size in bytes that a PVC requests, or 0 if the PVC requests no size.
 pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, String> {
     let requests = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
     let Some(size) = requests.and_then(|requests| requests.get("storage")) else { return Ok(0) };
@@ -98,7 +109,10 @@ pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, S
 }
 
 impl ProvisioningRequest {
-    /// What PVC and class say. Places, source and attributes are in other objects.
+    /// Builds a request from a PVC and its StorageClass.
+    ///
+    /// The topology, the source and the attributes stay empty, because they come from other
+    /// objects.
     pub(super) fn new(
         claim: PersistentVolumeClaim,
         class: Arc<StorageClass>,
@@ -139,12 +153,14 @@ impl ProvisioningRequest {
         })
     }
 
-    /// The PVC, which may be gone.
+    /// Returns the ID of the request's PVC. The PVC may have been deleted since.
     pub(super) fn pvc_id(&self) -> ObjectId {
         ObjectId::from(&self.claim)
     }
 
-    /// The call for the driver. Fails if no volume can be what the PVC and its class ask for.
+    /// Builds the CreateVolume request for the driver, without the secrets.
+    ///
+    /// Fails if the PVC or its StorageClass specifies something that cannot be provisioned.
     pub(super) fn to_create_volume_request(
         &self,
         driver: &DriverInfo,
@@ -181,7 +197,7 @@ impl ProvisioningRequest {
         })
     }
 
-    /// The PersistentVolume for a volume that the driver has created.
+    /// Builds the PV for a volume that the driver has created.
     pub(super) fn to_pv(
         &self,
         driver: &DriverInfo,
@@ -250,17 +266,19 @@ impl ProvisioningRequest {
         }
     }
 
-    /// `Filesystem` or `Block`.
+    /// Returns the volume mode of the PVC, which is `Filesystem` or `Block`.
     pub(super) fn volume_mode(&self) -> &str {
         self.spec.volume_mode.as_deref().unwrap_or("Filesystem")
     }
 
-    /// The VolumeAttributesClass that the PVC names.
+    /// Returns the name of the PVC's VolumeAttributesClass, if the PVC has one.
     pub(super) fn attributes_class_name(&self) -> Option<&str> {
         self.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// Empty if the driver chooses.
+    /// Returns the filesystem type from the StorageClass, or else the configured default.
+    ///
+    /// An empty string lets the driver choose. Fails if the StorageClass sets the type twice.
     fn fs_type(&self, config: &ResolvedConfig) -> Result<String, String> {
         let parameters = self.class.parameters.iter().flatten();
         let mut found = parameters
@@ -276,7 +294,10 @@ impl ProvisioningRequest {
         }
     }
 
-    /// Where the volume has to be. On a node, that is there; fails if its StorageClass does not allow it.
+    /// Returns the topology requirement for CreateVolume.
+    ///
+    /// A provisioner on a node requires that node's topology, and fails if the StorageClass does
+    /// not allow the node.
     fn topology_requirement(
         &self,
         driver: &DriverInfo,
@@ -290,6 +311,9 @@ impl ProvisioningRequest {
     }
 }
 
+/// Converts the topologies from which a volume is accessible into the node affinity of its PV.
+///
+/// Returns None if no topology has any segments.
 fn node_affinity(topology: Vec<Topology>) -> Option<VolumeNodeAffinity> {
     let terms = topology.into_iter().filter(|place| !place.segments.is_empty()).map(|place| {
         let expressions = place.segments.into_iter().map(|(key, value)| NodeSelectorRequirement {
@@ -320,6 +344,7 @@ mod tests {
 
     const NODE_TOPOLOGY_KEY: &str = "topology.loop.csi.internal/node";
 
+    /// Returns a driver that manages the local volumes of `node-1`.
     fn local_driver() -> DriverInfo {
         let topology = Topology { segments: [(NODE_TOPOLOGY_KEY.into(), "node-1".into())].into() };
         DriverInfo {
@@ -330,7 +355,8 @@ mod tests {
         }
     }
 
-    /// A PVC as the API server has it, with changes to its `spec` and its class.
+    /// Builds the request for an example PVC, after replacing some fields of its spec and of its
+    /// StorageClass.
     fn example_request(spec: Value, class: Value) -> ProvisioningRequest {
         let mut claim = json!({
             "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
@@ -361,6 +387,8 @@ mod tests {
         .unwrap()
     }
 
+    /// Builds the CreateVolume request for an example PVC, after replacing some fields of its spec
+    /// and of its StorageClass.
     fn csi_request_for(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
         example_request(spec, class)
             .to_create_volume_request(&local_driver(), &ResolvedConfig::default())
@@ -512,7 +540,7 @@ mod tests {
         }
     }
 
-    /// The driver gets the old parameter too, as from external-provisioner.
+    /// As with external-provisioner, the driver also gets the deprecated parameter `fstype`.
     #[test]
     fn the_filesystem_type_comes_from_the_storage_class_or_else_from_the_default() {
         for (parameters, fs_type, rest) in [

@@ -1,4 +1,4 @@
-//! What a volume is copied from: a snapshot, or the volume of another PVC.
+//! Finds and validates the data source of a PVC: a VolumeSnapshot to restore or a PVC to clone.
 
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::VolumeContentSource;
@@ -23,6 +23,7 @@ use crate::api::well_known_names::{
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
+/// The kind of object from which a new volume gets its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) enum SourceKind {
     Snapshot,
@@ -30,29 +31,35 @@ pub(super) enum SourceKind {
     Pvc,
 }
 
-/// An object with something to copy. Nobody may delete it meanwhile.
+/// The validated source of a clone or restore, with its handle in the driver.
+///
+/// The source object must not be deleted while the driver copies its data.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct ResolvedSource {
     pub(super) kind: SourceKind,
     pub(super) key: ObjectKey,
     uid: Option<String>,
-    /// What the driver calls it.
+    /// The driver's ID of the source volume or snapshot.
     handle: String,
     /// Whether it is this node that can copy it, and so protects it meanwhile.
     pub(super) is_here: bool,
 }
 
-/// What a PVC says about its source.
+/// The data source that the spec of a PVC names.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PvcDataSource {
-    /// An empty volume.
+    /// The PVC has no data source, and gets an empty volume.
     Empty,
+    /// The volume is a clone of the named PVC, or a restore of the named VolumeSnapshot.
     CloneOrRestore(SourceKind, String),
-    /// Something that another program fills the volume with.
+    /// A volume populator fills the volume from an object of the named kind.
     Populator(String),
 }
 
 impl PvcDataSource {
+    /// Reads `dataSource`, or else `dataSourceRef`, from the spec of a PVC.
+    ///
+    /// Fails for a source in another namespace, which is not supported.
     pub(super) fn from_pvc_spec(spec: &PersistentVolumeClaimSpec) -> Result<Self, String> {
         let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
             (Some(source), _) => (&source.api_group, &source.kind, &source.name),
@@ -74,10 +81,11 @@ impl PvcDataSource {
     }
 }
 
-/// What is asked for, to compare it with a source.
+/// The properties of a new volume that the source of a clone or restore has to fit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestedVolume<'a> {
     pub(super) driver: &'a DriverInfo,
+    /// The namespace of the new PVC, which is also the namespace of the source.
     pub(super) namespace: &'a str,
     pub(super) size: i64,
     pub(super) mode: &'a str,
@@ -86,7 +94,7 @@ pub(super) struct RequestedVolume<'a> {
 }
 
 impl ResolvedSource {
-    /// Finds the source of a PVC, if it can be copied now.
+    /// Reads the source of a clone or restore, and checks that it can be copied to the new volume.
     pub(super) async fn resolve(
         client: &Client,
         kind: SourceKind,
@@ -126,11 +134,12 @@ impl ResolvedSource {
         Ok(Self { kind, key, uid, handle: handle?, is_here })
     }
 
+    /// Returns the ID of the source PVC or VolumeSnapshot.
     pub(super) fn id(&self) -> ObjectId {
         ObjectId { key: self.key.clone(), uid: self.uid.clone() }
     }
 
-    /// The source as the driver knows it.
+    /// Converts the source into the `volume_content_source` of a CreateVolume request.
     pub(super) fn to_content_source(&self) -> VolumeContentSource {
         let handle = self.handle.clone();
         let source = match self.kind {
@@ -141,6 +150,7 @@ impl ResolvedSource {
     }
 }
 
+/// Reads the VolumeSnapshotContent that a VolumeSnapshot is bound to, if it exists.
 pub(super) async fn read_snapshot_content(
     client: &Client,
     snapshot: &VolumeSnapshot,
@@ -151,6 +161,7 @@ pub(super) async fn read_snapshot_content(
     }
 }
 
+/// Reads the PV that a PVC is bound to, if it exists.
 pub(super) async fn read_bound_pv(
     client: &Client,
     claim: &PersistentVolumeClaim,
@@ -161,13 +172,14 @@ pub(super) async fn read_bound_pv(
     }
 }
 
-/// Whether an object is being deleted, and not kept for a copy.
+/// Returns whether an object is being deleted and lacks the finalizer that would keep it for a
+/// clone or restore.
 fn is_deleted_without_finalizer(object: &impl ResourceExt, finalizer: &str) -> bool {
     object.meta().deletion_timestamp.is_some()
         && !object.finalizers().iter().any(|it| it == finalizer)
 }
 
-/// The handle of a snapshot, or why it cannot become the wanted volume.
+/// Checks that a VolumeSnapshot can be restored to the new volume, and returns the snapshot handle.
 fn check_restore_source(
     snapshot: &VolumeSnapshot,
     content: Option<&SnapshotContent>,
@@ -213,7 +225,7 @@ fn check_restore_source(
     Ok(handle)
 }
 
-/// The handle of a PVC's volume, or why it cannot be copied to the wanted volume.
+/// Checks that a PVC can be cloned to the new volume, and returns the source's volume handle.
 fn check_clone_source(
     claim: &PersistentVolumeClaim,
     volume: Option<&PersistentVolume>,
@@ -255,6 +267,7 @@ fn check_clone_source(
     Ok(csi.volume_handle.clone())
 }
 
+/// Returns the error for a PVC whose source does not exist yet or has no volume yet.
 fn missing_dependency_error(reason: String) -> ReconcileError {
     ReconcileError::Blocked(FailureCause::DependencyMissing, reason)
 }
@@ -265,9 +278,11 @@ mod tests {
 
     use super::*;
 
-    /// Size in GiB, volume mode, a change of the objects, and what the error begins with.
+    /// A source that must be rejected: the requested size in GiB, the requested volume mode, an
+    /// edit of the example objects, and the start of the expected error.
     type RejectionCase = (i64, &'static str, fn(&mut Value), &'static str);
 
+    /// An edit that leaves the example objects unchanged.
     const NO_CHANGE: fn(&mut Value) = |_| {};
 
     fn driver_with_snapshots_and_clones() -> DriverInfo {

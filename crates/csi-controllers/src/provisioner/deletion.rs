@@ -1,4 +1,14 @@
-//! Deletes volumes whose PVCs are gone.
+//! Deletes the volumes of released PVs, and manages the provisioner's finalizer on PVs.
+//!
+//! [`next_step`] decides what a PV needs. For a released PV with the reclaim policy `Delete`, the
+//! reconciler calls DeleteVolume, then deletes the PV, and then removes the finalizer. In this
+//! order, a crash cannot lose the PV while the volume still exists.
+//!
+//! A deletion cannot be undone, so DeleteVolume is called only if all of these conditions hold:
+//!
+//! - The PV was just read from the API server, and this process manages it.
+//! - The PV has no VolumeAttachment, if the driver attaches volumes.
+//! - No other PV needs the same volume, or has it attached.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -31,19 +41,24 @@ use crate::volumes::csi_conversion;
 use crate::volumes::driver_info::{DRIVER_NAME_LABEL, DriverInfo};
 use crate::volumes::secrets::{self, PlaceholderValues};
 
-/// A local volume is released a moment before the kubelet has unmounted it.
+/// How long a local volume may still be mounted after its PV was released. Kubernetes releases the
+/// PV a moment before the kubelet has unmounted the volume.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// While the watch lists the PVs.
+/// How often a waiting PV checks whether the watch has finished listing all PVs.
 const LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Usually a change comes first.
+/// How often a released PV checks whether it is still attached. Usually the deletion of the
+/// VolumeAttachment wakes the PV earlier.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The UID of a PV that a node has labelled. Nodes with the same topology would otherwise take turns.
+/// The annotation in which a node records the UID of a PV when it adds its ownership labels.
+///
+/// Without the annotation, nodes with the same topology would keep overwriting each other's labels.
 const LABELLED_UID_ANNOTATION: &str = "csi-identity/labelled-uid";
 
-/// The step that changes only the metadata of a PersistentVolume.
+/// The name of the retry step that changes only the metadata of a PV.
 const UPDATE_STEP: &str = "update";
 
+/// Starts the reconciler that deletes volumes, and feeds its queue from the watch of PVs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let attaches = context.driver.has_capability(ControllerCapability::PublishUnpublishVolume);
     let worker = DeletionReconciler {
@@ -68,6 +83,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     }));
 }
 
+/// The reconciler that deletes the volumes of released PVs, and updates finalizers and labels.
 struct DeletionReconciler {
     context: ControllerContext,
     /// Which volumes are attached, if the driver attaches them.
@@ -75,20 +91,21 @@ struct DeletionReconciler {
     references: PvReferenceIndex,
 }
 
-/// What a volume needs.
+/// The next action that the provisioner has to take for a PV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeletionStep {
     Nothing,
-    /// Its PersistentVolume must not go before the volume.
+    /// Add the finalizer, so that the PV cannot disappear before its volume is deleted.
     AddFinalizer,
-    /// Its PersistentVolume may go, and the volume stays.
+    /// Remove the finalizer, because the reclaim policy keeps the volume when the PV is deleted.
     RemoveFinalizer,
+    /// Delete the volume in the driver, and then delete the PV.
     DeleteVolume,
-    /// Without the labels of this node, it is missing from the lists of this node.
+    /// Add this node's ownership labels, so that the PV appears when the node lists its PVs.
     AddOwnershipLabels,
 }
 
-/// Decides what a volume needs. Nothing, if it is not surely taken care of here.
+/// Decides the next action for a PV. A PV that this process may not delete needs no action.
 fn next_step(volume: &PersistentVolume, driver: &DriverInfo, protects: bool) -> DeletionStep {
     let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else {
         return DeletionStep::Nothing;
@@ -116,7 +133,9 @@ fn next_step(volume: &PersistentVolume, driver: &DriverInfo, protects: bool) -> 
     }
 }
 
-/// A PV that is written again has the labels of the earlier object, but a new UID.
+/// Returns whether some node has added its ownership labels to this very PV object.
+///
+/// A PV that was deleted and created again has the labels of the earlier object, but a new UID.
 fn is_labelled_since_creation(volume: &PersistentVolume) -> bool {
     volume.labels().contains_key(DRIVER_NAME_LABEL)
         && volume
@@ -198,7 +217,9 @@ impl Reconciler for DeletionReconciler {
 }
 
 impl DeletionReconciler {
-    /// Deletes a volume in the driver, unless another PV needs the volume.
+    /// Calls DeleteVolume for the volume of a released PV.
+    ///
+    /// If another PV needs the volume, this emits a warning and succeeds without the call.
     async fn delete_in_driver(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
         let ControllerContext {
             client,
@@ -262,7 +283,9 @@ impl DeletionReconciler {
         Ok(())
     }
 
-    /// The name of a PV that needs a volume, or through which the volume is attached.
+    /// Returns the name of a PV that still needs a volume, or through which the volume is attached.
+    ///
+    /// Returns a conflict while the watch lists the PVs.
     async fn find_pv_using_volume(
         &self,
         volume_id: &str,
@@ -281,12 +304,13 @@ impl DeletionReconciler {
         Ok(None)
     }
 
+    /// Returns whether a PV has a VolumeAttachment. Always false if the driver does not attach.
     async fn is_attached(&self, volume: &PersistentVolume) -> Result<bool, ReconcileError> {
         let Some(attached) = &self.attached else { return Ok(false) };
         attached.is_attached_now(&self.context.client, volume).await
     }
 
-    /// The secret with which a volume is deleted.
+    /// Returns the Secret for DeleteVolume, from the PV's annotations or else its StorageClass.
     async fn deletion_secret_ref(
         &self,
         volume: &PersistentVolume,
@@ -311,6 +335,9 @@ impl DeletionReconciler {
     }
 }
 
+/// Returns whether a PV changed its phase less than [`UNMOUNT_GRACE_PERIOD`] before or after `now`.
+///
+/// The time can be in the future if the clock of the API server is ahead.
 fn was_just_released(volume: &PersistentVolume, now: Timestamp) -> bool {
     let status = volume.status.as_ref();
     let released = status.and_then(|status| status.last_phase_transition_time.as_ref());
@@ -324,6 +351,8 @@ mod tests {
     use super::*;
     use crate::api::well_known_names::PROVISIONED_BY_ANNOTATION;
 
+    /// Returns the next step for an example PV on this node, with the given phase and reclaim
+    /// policy, after `change` has edited the PV.
     fn next_step_for(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> DeletionStep {
         let driver = DriverInfo::example();
         let mut volume = json!({
@@ -345,6 +374,7 @@ mod tests {
         next_step(&from_value(volume).unwrap(), &driver, true)
     }
 
+    /// Removes the provisioner's finalizer from the JSON of a PV.
     fn remove_finalizer(volume: &mut Value) {
         volume["metadata"]["finalizers"] = json!(["kubernetes.io/pv-protection"]);
     }

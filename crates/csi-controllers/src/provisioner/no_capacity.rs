@@ -1,10 +1,12 @@
-//! Explains a PVC whose StorageClass has no capacity on any node, where each node has a provisioner.
+//! Tells the user why a PVC waits when no node has capacity for its StorageClass.
 //!
-//! The scheduler only says that the nodes lack free storage. It chooses none, so Kubernetes never asks
-//! a provisioner for the volume.
+//! This part runs only if each node has its own provisioner. The scheduler says only that the nodes
+//! lack free storage. It selects no node, so Kubernetes never requests the volume from a
+//! provisioner.
 //!
-//! One node reports the driver's reason in an event. That node may be down, so two more nodes report
-//! after two and four minutes. external-provisioner emits no such event.
+//! One node reports the driver's reason in an event. That node may be down, so two more nodes
+//! report after two and four minutes. The reporting nodes are the nodes of the first three
+//! CSIStorageCapacity objects of the StorageClass. external-provisioner emits no such event.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,14 +34,20 @@ use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DRIVER_NAME_LABEL;
 
-/// By then most claims have a node, and a new class has its capacities.
+/// How long a PVC waits before the first report. By then, most PVCs have a selected node, and a new
+/// StorageClass has its CSIStorageCapacity objects. A node's rank is cached for the same time.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// The nodes of the first capacities of a class report, one after the other, because some may be down.
+/// The number of nodes that report on a PVC. They report one after another, because some of them
+/// may be down.
 const REPORTING_NODES: u32 = 3;
+/// The delay between the reports of two consecutive reporting nodes.
 const DELAY_PER_REPORTING_NODE: Duration = Duration::from_secs(2 * 60);
-/// Further claims go without an explanation. They may all be those of other drivers.
+/// The largest number of waiting PVCs that a node tracks. Further PVCs get no explanation.
+///
+/// The limit is needed because all waiting PVCs may belong to other drivers.
 const MAX_TRACKED_PVCS: usize = 200;
 
+/// Starts to report missing capacity, if this process runs on a node and publishes its capacity.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -67,13 +75,15 @@ pub(super) fn start(
     }));
 }
 
+/// The reconciler that emits a warning for each PVC that waits because no node has capacity.
 struct NoCapacityReporter {
     context: ControllerContext,
     node: String,
     classes: StorageClassCache,
     /// Those that wait for the scheduler, with their class.
     claims: Mutex<HashMap<ObjectId, String>>,
-    /// The latest result of [`Self::rank`] for each class, which all claims of the class share.
+    /// The latest result of [`Self::reporting_rank`] for each StorageClass, with the time when it
+    /// was computed. All PVCs of a StorageClass share the result.
     ranks: tokio::sync::Mutex<HashMap<String, (Instant, Option<u32>)>>,
 }
 
@@ -113,7 +123,7 @@ impl Reconciler for NoCapacityReporter {
 }
 
 impl NoCapacityReporter {
-    /// Returns whether the claim may need an explanation.
+    /// Updates the waiting PVCs after a watch event, and returns whether the PVC may need a report.
     fn track_pvc(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
         claims.remove(&id);
@@ -124,8 +134,9 @@ impl NoCapacityReporter {
         self.classes.is_own_class(&class) != Some(false) && claims.insert(id, class).is_none()
     }
 
-    /// Why the class has no free space, and how many nodes report that before this one. None if some node
-    /// may have free space, or if only other nodes report.
+    /// Builds the warning that explains why a StorageClass has no capacity.
+    ///
+    /// Returns None if some node may have free space, or if this node is not a reporting node.
     async fn prepare_report(&self, name: &str) -> Result<Option<(u32, String)>, ReconcileError> {
         let ControllerContext { driver, driver_client, .. } = &self.context;
         let class = self.classes.list().await?.into_iter().find(|class| class.name_any() == name);
@@ -153,7 +164,9 @@ impl NoCapacityReporter {
         Ok(rank.map(|rank| (rank, reason)))
     }
 
-    /// The place of this node among the reporters of a class, unless some node has free space.
+    /// Returns the position of this node among the nodes that report on a StorageClass, from 0.
+    ///
+    /// Returns None if this node is not a reporting node, or if some node has free space.
     async fn reporting_rank(&self, class: &str) -> Result<Option<u32>, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
         let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
@@ -179,6 +192,7 @@ impl NoCapacityReporter {
     }
 }
 
+/// Returns whether a PVC is pending and has no selected node yet.
 fn waits_for_scheduler(claim: &PersistentVolumeClaim) -> bool {
     is_pending(claim) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION)
 }

@@ -1,7 +1,18 @@
-//! Finds a node for claims that have none, or one that is gone, where each node has a provisioner.
+//! Selects a node for PVCs with immediate binding, and reschedules PVCs whose node is gone.
 //!
-//! All nodes see such a claim. Each waits for a random turn, and sends no request before it. The first
-//! one changes the claim, and the others see that in their watch.
+//! This part runs only if each node has its own provisioner. All nodes see each pending PVC of the
+//! driver, and handle it in one of three ways:
+//!
+//! - The PVC has no selected node. If the StorageClass has immediate binding, a node with enough
+//!   free space selects itself. If no node can, one node becomes the PVC's reporter and emits the
+//!   warnings.
+//! - This node is selected. [`pvcs`](super::pvcs) creates the volume.
+//! - Another node is selected. From time to time, some node checks that the selected node still
+//!   exists and runs the driver. If it does not, the PVC loses its selected node.
+//!
+//! To limit the load on the API server, the nodes act in rounds. Each node has a random time slot
+//! in the round, and sends no request before its slot. The first node changes the PVC, and the
+//! other nodes see that change in their watches.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Once};
@@ -29,14 +40,17 @@ use crate::volumes::driver_info::LocalNode;
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::check_allowed_topologies;
 
-/// The mean time between the turns of two nodes. A change has to reach all nodes in much less.
+/// The mean time between the time slots of two nodes. A change to a PVC has to reach the watches of
+/// all nodes in much less time.
 const NODE_SLOT_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a full node asks its driver again.
+/// The longest backoff before a node that could not take a PVC checks its free space again.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// How often some node checks that the selected node of a waiting claim still exists.
+/// How often some node checks that the selected node of a pending PVC still exists.
 const SELECTED_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often some node checks that the node that emits the warnings for a PVC still exists.
 const REPORTER_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
+/// Starts the reconciler that assigns PVCs to nodes, if this process runs on a node.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -62,6 +76,7 @@ pub(super) fn start(
     }));
 }
 
+/// The reconciler that selects this node for unassigned PVCs, and checks the nodes of other PVCs.
 struct NodeAssignmentReconciler {
     context: ControllerContext,
     node: LocalNode,
@@ -71,12 +86,13 @@ struct NodeAssignmentReconciler {
     refused: Once,
 }
 
-/// A claim that waits for this driver.
+/// The data that a node keeps about a PVC that waits for a volume from this driver.
 #[derive(Clone)]
 struct PendingPvc {
     class: String,
     size: i64,
     node: Option<String>,
+    /// The node that emits the warnings for the PVC while no node can provision it.
     reporter: Option<String>,
     /// Where in a round the turn of this node is, from 0 to 1.
     turn: f64,
@@ -111,7 +127,9 @@ impl Reconciler for NodeAssignmentReconciler {
 }
 
 impl NodeAssignmentReconciler {
-    /// Remembers what is needed of a claim. Returns whether it waits for another node, or for any.
+    /// Updates the pending PVCs after a watch event.
+    ///
+    /// Returns whether the PVC needs work: it is pending, and has no selected node or another node.
     fn track_pvc(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
         let old = claims.remove(&id);
@@ -141,7 +159,10 @@ impl NodeAssignmentReconciler {
         owner != ObjectOwner::ThisProcess
     }
 
-    /// Takes a claim for this node, unless the scheduler will choose one.
+    /// Waits for this node's time slot, and then selects this node for a PVC that has no node.
+    ///
+    /// Does nothing if the scheduler will select the node. Fails if this node cannot provision the
+    /// volume.
     async fn assign_to_this_node(
         &self,
         id: &ObjectId,
@@ -178,7 +199,8 @@ impl NodeAssignmentReconciler {
         Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
     }
 
-    /// Makes this node the one that reports on a claim, unless another does.
+    /// Makes this node the one that emits the warnings for a PVC, unless another working node
+    /// already has that role. Returns whether this node is the reporter.
     async fn try_become_reporter(
         &self,
         id: &ObjectId,
@@ -213,7 +235,10 @@ impl NodeAssignmentReconciler {
         .await
     }
 
-    /// False if it is not for the nodes to choose. Fails with the reason why this node cannot.
+    /// Returns whether this node should select itself for a PVC.
+    ///
+    /// Returns false if the nodes do not select themselves for the PVC's StorageClass. Fails with
+    /// the reason if this node cannot provision the volume, for example for lack of free space.
     async fn can_provision_here(&self, claim: &PendingPvc) -> Result<bool, ReconcileError> {
         let ControllerContext { driver, config, driver_watch, .. } = &self.context;
         let mut classes = self.classes.list().await?.into_iter();
@@ -239,7 +264,8 @@ impl NodeAssignmentReconciler {
         Ok(true)
     }
 
-    /// Gives a claim back to the scheduler if no provisioner will ever work on its node.
+    /// Checks the other node that is selected for a PVC, and reschedules the PVC if no provisioner
+    /// will ever run on that node.
     async fn check_selected_node(
         &self,
         id: &ObjectId,
@@ -274,7 +300,9 @@ impl NodeAssignmentReconciler {
         }
     }
 
-    /// A break of the watch can hide the deletion of a claim.
+    /// Reads a PVC from the API server. If the PVC is gone, stops tracking it and fails.
+    ///
+    /// The read is needed because an interrupted watch can miss the deletion of a PVC.
     async fn forget_if_deleted(&self, id: &ObjectId) -> Result<(), ReconcileError> {
         let result = id.read_object::<PersistentVolumeClaim>(&self.context.client).await;
         if matches!(result, Err(ReconcileError::ObjectDeleted)) {

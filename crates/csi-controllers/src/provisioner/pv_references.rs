@@ -1,4 +1,8 @@
-//! Finds the PVs that refer to a volume. A volume has two PVs if an operator writes a PV for it.
+//! Finds all PVs that refer to one volume, so that a volume that is still needed is not deleted.
+//!
+//! A volume can have several PVs, because an operator can write a PV for an existing volume.
+//! [`PvReferenceIndex`] follows the watch, and shows without a request that a released PV is the
+//! only PV of its volume. In every other case, the caller uses [`list_pvs_of_volume`].
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -20,20 +24,24 @@ use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 
-/// Follows the watch, so that an ordinary deletion needs no list of all PVs.
+/// An index of how many PVs refer to each volume, so that an ordinary deletion does not need to
+/// list all PVs. Clones share the same index.
 #[derive(Clone, Default)]
 pub(super) struct PvReferenceIndex(Arc<Mutex<PvReferenceState>>);
 
+/// The contents of a [`PvReferenceIndex`]. Names and IDs are stored as hashes.
 #[derive(Default)]
 struct PvReferenceState {
     /// By the hash of a PV's name: the hash of its [`disk_key`], and whether it [`needs_volume`].
     volumes: HashMap<u64, (u64, bool)>,
     /// By the hash of a [`disk_key`]: the number of its PVs.
     counts: HashMap<u64, u32>,
+    /// Whether the watch is listing all PVs, so that the index is incomplete.
     is_listing: bool,
 }
 
 impl PvReferenceState {
+    /// Replaces the entry for a PV, or removes the entry if `new_entry` is None.
     fn set_pv(&mut self, name: u64, volume: Option<(u64, bool)>) {
         if let Some((id, _)) = self.volumes.remove(&name)
             && let Some(count @ 2..) = self.counts.remove(&id)
@@ -48,6 +56,7 @@ impl PvReferenceState {
 }
 
 impl PvReferenceIndex {
+    /// Creates an index that the watch of PVs keeps up to date.
     pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
         let references = Self::default();
         let (state, driver) = (Arc::clone(&references.0), Arc::clone(&context.driver));
@@ -71,13 +80,16 @@ impl PvReferenceIndex {
         references
     }
 
+    /// Returns whether the watch is listing all PVs, so that the index is incomplete.
     pub(super) fn is_listing(&self) -> bool {
         self.0.lock().is_listing
     }
 
-    /// Whether [`find`] may find more than this released PV. None while the watch lists the PVs.
+    /// Returns whether another PV may refer to the volume of a released PV, or None while the watch
+    /// lists the PVs.
     ///
-    /// False only if the watch has shown the PV's release, and so every PV that was written before it.
+    /// The result is false only if the watch has shown the PV's release. The watch has then also
+    /// shown every PV that was written before the release.
     pub(super) fn may_be_shared(
         &self,
         driver: &DriverInfo,
@@ -91,7 +103,7 @@ impl PvReferenceIndex {
     }
 }
 
-/// Lists all PVs, and returns those that refer to a volume.
+/// Lists all PVs from the API server, and returns the PVs that may refer to the given volume.
 pub(super) async fn list_pvs_of_volume(
     context: &ControllerContext,
     volume_id: &str,
@@ -112,7 +124,8 @@ pub(super) async fn list_pvs_of_volume(
     Ok(found)
 }
 
-/// False if a PV asks for the deletion of its volume.
+/// Returns whether a PV still needs its volume. Only a released PV with the reclaim policy `Delete`
+/// does not.
 pub(super) fn pv_needs_volume(volume: &PersistentVolume) -> bool {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     let policy =
@@ -120,7 +133,7 @@ pub(super) fn pv_needs_volume(volume: &PersistentVolume) -> bool {
     (phase, policy) != (Some("Released"), Some("Delete"))
 }
 
-/// The ID of a PV's volume, unless the volume is surely managed elsewhere.
+/// Returns the ID of a PV's volume, or None if another driver or node certainly manages the volume.
 fn managed_volume_id<'a>(
     volume: &'a PersistentVolume,
     driver: &DriverInfo,
@@ -140,7 +153,10 @@ fn managed_volume_id<'a>(
     }
 }
 
-/// Whether a PV refers to a volume. A false match would hide a leak.
+/// Returns whether a PV refers to the volume with the given ID.
+///
+/// The comparison is stricter than with [`disk_key`] alone, because a false match would hide a
+/// leaked volume.
 pub(super) fn pv_refers_to_volume(
     driver: &DriverInfo,
     volume: &PersistentVolume,
@@ -155,7 +171,9 @@ pub(super) fn pv_refers_to_volume(
     disk_key(driver, handle) == disk_key(driver, volume_id)
 }
 
-/// Equal for all IDs that may mean the same disk. A false match only leaks the disk.
+/// Normalizes a volume ID, so that all IDs that may mean the same disk give the same key.
+///
+/// A false match is safe: it prevents a deletion, so it only leaks the disk.
 fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
     match InTreePlugin::from_driver_name(&driver.name) {
         // An in-tree PV names no project, and perhaps no zone.

@@ -1,4 +1,17 @@
-//! Finds the PVCs that need a volume, and collects what it is made from.
+//! Provisions a volume and a PV for each pending PVC of the driver.
+//!
+//! The watch of PVCs fills a work queue, and [`PvcReconciler`] takes each PVC through these steps:
+//!
+//! 1. The PVC waits if the scheduler has to select a node, or if a populator provides the volume.
+//! 2. The reconciler builds a [`ProvisioningRequest`] from the PVC and the objects that it names.
+//! 3. [`creation`] records the request in [`UnfinishedVolumes`], calls CreateVolume, creates the
+//!    PV, and removes the record. Kubernetes then binds the PVC to the PV.
+//!
+//! If the outcome of CreateVolume is unknown, the record stays. As long as a PVC has a record,
+//! [`retry`] handles it instead of these steps, even after the PVC was deleted.
+//!
+//! Once a PVC may have a volume, it is always read from the API server. An outdated version of the
+//! PVC could otherwise cause a second CreateVolume.
 
 mod creation;
 mod retry;
@@ -37,9 +50,11 @@ use crate::volumes::driver_info::{DriverInfo, ManagedScope};
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::{AccessibilityRequirements, NodeLocationCache, TopologyRequest};
 
-/// How long a PVC that went back to the scheduler still counts as failing. Its pod may have been deleted.
+/// How long a PVC that went back to the scheduler still counts as failing. The time is limited
+/// because the PVC's pod may have been deleted.
 const RESCHEDULING_TIME: Duration = Duration::from_secs(10 * 60);
 
+/// Starts the reconciler that creates volumes, and queues the unfinished and the pending PVCs.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -91,7 +106,8 @@ pub(super) fn start(
     }));
 }
 
-/// Works only on unfinished volumes whose PVC was deleted without ever being bound.
+/// Starts a reconciler that works only on the unfinished volumes whose PVC was deleted without ever
+/// being bound.
 pub(super) fn finish_orphans(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -111,6 +127,7 @@ pub(super) fn finish_orphans(
     unfinished.deleted_pvc_ids().into_iter().for_each(|id| queue.add(id));
 }
 
+/// The reconciler that creates the volume and the PV for each pending PVC.
 struct PvcReconciler {
     context: ControllerContext,
     unfinished: UnfinishedVolumes,
@@ -122,19 +139,24 @@ struct PvcReconciler {
     unbound: WatchIndex<()>,
 }
 
-/// Whether this process has to create the volume of a PVC. On a node, it has to be the selected one.
+/// Returns whether this process has to create the volume for a PVC.
+///
+/// A provisioner on a node creates the volume only if its node is the PVC's selected node.
 fn needs_volume(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     is_pending(claim) && driver.owner_of_pvc(claim) == Some(ObjectOwner::ThisProcess)
 }
 
-/// What a PVC needs that has no volume.
+/// The next action for a PVC that has no volume yet.
 enum ProvisioningStep {
+    /// Wait until the scheduler has selected a node for the PVC.
     WaitForScheduler,
-    /// Another program fills the volume from an object of this kind.
+    /// Wait for a volume populator, which fills the volume from an object of the named kind.
     WaitForPopulator(String),
+    /// Call CreateVolume.
     Create,
 }
 
+/// Decides whether the volume for a PVC can be created now, or what the PVC has to wait for.
 fn next_step(claim: &PersistentVolumeClaim, class: &StorageClass) -> ProvisioningStep {
     if !has_immediate_binding(class) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION)
     {
@@ -212,7 +234,9 @@ impl Reconciler for PvcReconciler {
     }
 }
 
-/// StorageClass and kind of source, for metrics. `class` is empty if the StorageClass does not exist.
+/// Returns the labels for the provisioning metrics: the StorageClass and the kind of data source.
+///
+/// `class_name` is empty if the StorageClass does not exist.
 fn metric_labels(
     class: String,
     spec: Option<&PersistentVolumeClaimSpec>,
@@ -226,6 +250,7 @@ fn metric_labels(
 }
 
 impl PvcReconciler {
+    /// Adds the watch listeners that keep the cache of PVCs and the set of unbound PVs up to date.
     fn keep_caches_updated(&self, watches: &mut SharedWatches) {
         let (cache, driver) = (Arc::clone(&self.cache), Arc::clone(&self.context.driver));
         watches.pvc_listeners.push(Box::new(move |event| {
@@ -241,9 +266,11 @@ impl PvcReconciler {
         }));
     }
 
-    /// Takes a PVC that may have a volume. A late watch can still show it as pending after its PV was
-    /// deleted. Another CreateVolume would then create a second volume, or give a retained volume a
-    /// new PV that deletes it.
+    /// Makes all later attempts read a PVC from the API server, because the PVC may have a volume.
+    ///
+    /// A late watch can still show the PVC as pending after its PV was deleted. Another
+    /// CreateVolume would then create a second volume, or give a retained volume a new PV that
+    /// deletes the volume.
     fn bypass_cache(&self, id: &ObjectId) {
         // On a node, no watch fills or clears the cache.
         if self.context.driver.local_node().is_none() {
@@ -251,7 +278,8 @@ impl PvcReconciler {
         }
     }
 
-    /// Returns whether a volume was created.
+    /// Creates the volume and the PV for a PVC, unless the PVC has to wait for the scheduler or a
+    /// populator. Returns whether a volume was created.
     async fn provision(
         &self,
         claim: Box<PersistentVolumeClaim>,
@@ -282,7 +310,8 @@ impl PvcReconciler {
         }
     }
 
-    /// Reads the other objects that a volume is made from.
+    /// Builds the complete request for a PVC. This reads the topology of the nodes, the
+    /// VolumeAttributesClass and the data source.
     async fn build_request(
         &self,
         mut claim: Box<PersistentVolumeClaim>,
@@ -321,7 +350,10 @@ impl PvcReconciler {
         Ok(ProvisioningRequest { places, attributes, source, ..request })
     }
 
-    /// Where a volume may be. A PVC whose node will never have a topology goes back to the scheduler.
+    /// Chooses the topology requirements for a volume, if this process manages the whole cluster
+    /// and the driver has a topology.
+    ///
+    /// If the PVC's selected node will never have a topology, the PVC goes back to the scheduler.
     async fn choose_topology(
         &self,
         request: &ProvisioningRequest,
@@ -351,6 +383,7 @@ impl PvcReconciler {
         places
     }
 
+    /// Reads a PV from the API server. Returns None if the PV does not exist.
     async fn read_pv(&self, volume: &str) -> Result<Option<Box<PersistentVolume>>, ReconcileError> {
         Ok(Api::all(self.context.client.clone()).get_opt(volume).await?.map(Box::new))
     }

@@ -1,4 +1,4 @@
-//! The node that is selected for a PVC: whether it can get the volume, and how to select another.
+//! Checks whether the selected node of a PVC can provision it, and changes the selected node.
 
 use std::time::Duration;
 
@@ -14,12 +14,16 @@ use crate::api::objects::Api;
 use crate::api::well_known_names::{BIND_COMPLETED_ANNOTATION, SELECTED_NODE_ANNOTATION};
 use crate::runtime::context::ControllerContext;
 
-/// On a PVC that no node takes: the one node that tells the user so.
+/// The PVC annotation that names the one node that emits warnings while no node can provision the
+/// PVC.
 pub(super) const REPORTER_ANNOTATION: &str = "csi-identity/unplaced-reporter";
-/// How long a driver may take to start on a new node.
+/// How long the driver may take to start and register on a new node.
 pub(super) const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(3 * 60);
 
-/// Why a PVC that has `waited` for a node will not get its volume there.
+/// Returns the reason why a node will never provision a PVC, or None if the node still can.
+///
+/// An unregistered driver counts as a reason only after the PVC has `waited` for the
+/// [`REGISTRATION_GRACE_PERIOD`].
 pub(super) async fn why_node_is_unusable(
     context: &ControllerContext,
     node: &str,
@@ -40,7 +44,9 @@ pub(super) async fn why_node_is_unusable(
     })
 }
 
-/// Changes the selected node of a PVC, if it still is `from`. Returns whether it was.
+/// Sets or removes the selected node of a PVC, and returns whether the PVC was changed.
+///
+/// The PVC stays unchanged if it is bound, or if its selected node is no longer `expected_node`.
 pub(super) async fn change_selected_node(
     client: &Client,
     claim: &ObjectId,
@@ -57,7 +63,9 @@ pub(super) async fn change_selected_node(
     .await
 }
 
-/// Lets the scheduler choose another node. Returns the error for the user.
+/// Removes the selected node from a PVC, so that the scheduler selects another node.
+///
+/// Returns the error for the user, which is `reason` with a note about the rescheduling.
 pub(super) async fn reschedule_pvc(
     client: &Client,
     claim: &ObjectId,

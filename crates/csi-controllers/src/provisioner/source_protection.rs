@@ -1,7 +1,15 @@
-//! Keeps a finalizer on the PVCs and snapshots that a copy needs, and only on those.
+//! Keeps a finalizer on each PVC or VolumeSnapshot while a clone or restore needs it as its source.
 //!
-//! Usually the end of a copy removes it. That is missing if this process or external-provisioner was
-//! stopped meanwhile.
+//! Each CreateVolume request begins and ends here, so that the finalizer and the record of
+//! unfinished volumes change together. The finalizer is added before the call. It is removed when
+//! the last request for that source ends.
+//!
+//! A finalizer stays behind if this process or external-provisioner stops during a request. A queue
+//! therefore cleans up each source PVC that is being deleted, and a periodic sweep cleans up the
+//! VolumeSnapshots.
+//!
+//! The source's lock is held from the check whether the source is needed until the write, so that a
+//! finalizer is never removed while another request of this process needs it.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Once};
@@ -31,22 +39,28 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
-/// How often to look at all VolumeSnapshots, which are not watched.
+/// How often a cluster-wide provisioner lists all VolumeSnapshots to remove unused finalizers.
+/// VolumeSnapshots are not watched.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// How often a provisioner on a node lists all VolumeSnapshots to remove unused finalizers.
 const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
-/// Until it is looked at again whether PVCs wait for a copy.
+/// How often a source PVC that is being deleted checks whether clones still need it.
 const CLONE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The manager of the finalizers that protect the sources of clones and restores. It also records
+/// the beginning and end of each CreateVolume request.
 pub(super) struct SourceProtection {
     context: ControllerContext,
     unfinished: UnfinishedVolumes,
-    /// Only the leader knows which copies are running, so no other replica changes a finalizer.
+    /// Whether this replica is the leader. Only the leader knows which clones and restores are
+    /// running, so no other replica changes a finalizer when a request begins or ends.
     is_leader: bool,
     /// One of them is held from the check whether a source is needed until the write.
     locks: [Mutex<()>; 16],
     refused: Once,
 }
 
+/// Creates the leader's source protection, and starts the cleanup of leftover finalizers.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -95,14 +109,14 @@ pub(super) fn start(
     protection
 }
 
-/// Whether the finalizer keeps a PVC of this driver from being deleted.
+/// Returns whether a PVC is being deleted and has a clone finalizer that this process must remove.
 fn is_blocked_by_clone_finalizer(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     claim.metadata.deletion_timestamp.is_some()
         && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
         && cleans_up_finalizer_of(claim, driver)
 }
 
-/// Whether this process removes a finalizer that is still there when the PVC is deleted.
+/// Returns whether this process removes a leftover clone finalizer when the PVC is deleted.
 fn cleans_up_finalizer_of(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     matches!(
         driver.owner_of_pvc(claim),
@@ -137,6 +151,7 @@ impl Reconciler for SourceProtection {
 }
 
 impl SourceProtection {
+    /// Creates the source protection without starting its cleanup tasks.
     pub(super) fn new(
         context: &ControllerContext,
         unfinished: &UnfinishedVolumes,
@@ -148,7 +163,9 @@ impl SourceProtection {
         Arc::new(Self { context, unfinished, is_leader, locks, refused: Once::new() })
     }
 
-    /// Records a request as unfinished, and protects its source. Must succeed before the call.
+    /// Records a request as unfinished, and adds the finalizer to its source.
+    ///
+    /// This must succeed before CreateVolume is called.
     pub(super) async fn begin_request(
         &self,
         request: &Arc<ProvisioningRequest>,
@@ -167,7 +184,8 @@ impl SourceProtection {
         result
     }
 
-    /// Forgets a request whose PVC has its volume.
+    /// Ends a request whose PVC has its volume or needs none, and releases the source if no other
+    /// PVC needs it.
     pub(super) async fn finish_request(
         &self,
         request: &ProvisioningRequest,
@@ -175,7 +193,7 @@ impl SourceProtection {
         self.end_request(request, true).await
     }
 
-    /// Forgets a request that has surely left no volume.
+    /// Ends a request that has certainly left no volume. The PVC may still be retried.
     pub(super) async fn abandon_request(
         &self,
         request: &ProvisioningRequest,
@@ -183,7 +201,7 @@ impl SourceProtection {
         self.end_request(request, false).await
     }
 
-    /// Keeps a request, but no longer its source.
+    /// Stops protecting the source of a request, although the request stays unfinished.
     pub(super) async fn unprotect_source(
         &self,
         mut request: ProvisioningRequest,
@@ -194,7 +212,8 @@ impl SourceProtection {
         self.release_if_unused(source.kind, &source.id()).await.map(drop)
     }
 
-    /// Also frees the source, unless another copy needs it.
+    /// Removes the finalizer from a request's source unless the source is still needed, and then
+    /// removes the request from the unfinished volumes.
     async fn end_request(
         &self,
         request: &ProvisioningRequest,
@@ -223,7 +242,7 @@ impl SourceProtection {
             .map_err(|error| format!("cannot remove a file: {error}"))?)
     }
 
-    /// Frees the VolumeSnapshots that no restore needs.
+    /// Removes the restore finalizer from all VolumeSnapshots that no restore needs.
     async fn sweep_snapshots(&self) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, events, .. } = &self.context;
         let mut held = Vec::new();
@@ -252,7 +271,9 @@ impl SourceProtection {
         Ok(())
     }
 
-    /// False if a PVC waits for a copy, or a copy is being made for one that is gone.
+    /// Removes the finalizer from a source that is no longer needed, and returns whether it did.
+    ///
+    /// A pending PVC needs its source. An unfinished request needs it even if the PVC is gone.
     async fn release_if_unused(
         &self,
         kind: SourceKind,
@@ -269,7 +290,7 @@ impl SourceProtection {
         Ok(!is_needed)
     }
 
-    /// The PVCs that wait for a copy, and whether a PVC with the name of the source [`is_watched`].
+    /// Lists the PVCs in a source's namespace, to find the pending PVCs that need the source.
     async fn list_source_users(
         &self,
         kind: SourceKind,
@@ -290,7 +311,10 @@ impl SourceProtection {
         Ok((copies, is_source_watched))
     }
 
-    /// Older charts for external-provisioner may not change VolumeSnapshots. Restores work anyway.
+    /// Adds or removes the finalizer of a source, if this replica is the leader.
+    ///
+    /// A missing RBAC permission for VolumeSnapshots is only logged. Older Helm charts for
+    /// external-provisioner do not grant that permission, and restores work without it.
     async fn set_finalizer_as_leader(
         &self,
         kind: SourceKind,
@@ -309,6 +333,7 @@ impl SourceProtection {
         Ok(())
     }
 
+    /// Adds or removes the clone finalizer of a PVC, or the restore finalizer of a VolumeSnapshot.
     async fn write_finalizer(
         &self,
         kind: SourceKind,
@@ -329,10 +354,12 @@ impl SourceProtection {
         Ok(())
     }
 
+    /// Logs that the finalizers of VolumeSnapshots cannot be changed, but only the first time.
     fn warn_once(&self, error: &ReconcileError) {
         self.refused.call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
     }
 
+    /// Takes the lock for a source PVC or VolumeSnapshot. Different sources can share a lock.
     async fn lock_source(&self, source: &ObjectKey) -> MutexGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
         self.locks[hash as usize % self.locks.len()].lock().await

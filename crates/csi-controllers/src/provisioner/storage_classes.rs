@@ -1,4 +1,4 @@
-//! The StorageClasses of this driver, so that a PVC costs no request for its class.
+//! Caches the driver's StorageClasses, so that provisioning a PVC needs no request for its class.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use crate::runtime::context::ControllerContext;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 
+/// The driver's StorageClasses from the watch, with the API server as the fallback.
 #[derive(Clone)]
 pub(super) struct StorageClassCache {
     known: WatchIndex<Arc<StorageClass>>,
@@ -22,6 +23,7 @@ pub(super) struct StorageClassCache {
 }
 
 impl StorageClassCache {
+    /// Creates a cache that the watch of StorageClasses keeps up to date.
     pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
         let (api, driver) = (Api::all(context.client.clone()), Arc::clone(&context.driver));
         let classes = Self { known: WatchIndex::default(), api, driver };
@@ -38,7 +40,8 @@ impl StorageClassCache {
         classes
     }
 
-    /// Fails unless it exists and is ours.
+    /// Returns a StorageClass by name. Fails if it does not exist or belongs to another
+    /// provisioner.
     pub(super) async fn get(&self, name: &str) -> Result<Arc<StorageClass>, ReconcileError> {
         if let Some(class) = self.known.get(name) {
             return Ok(class);
@@ -57,12 +60,16 @@ impl StorageClassCache {
         }
     }
 
-    /// Whether the watch shows a class as ours. None before it has shown all.
+    /// Returns whether the watch shows a StorageClass of this driver with the given name.
+    ///
+    /// Returns None instead of false until the watch has listed all StorageClasses.
     pub(super) fn is_own_class(&self, name: &str) -> Option<bool> {
         let is_ours = self.known.any_value(|class| class.metadata.name.as_deref() == Some(name));
         (is_ours || self.known.is_complete()).then_some(is_ours)
     }
 
+    /// Returns all StorageClasses of the driver. They are read from the API server until the watch
+    /// has listed them.
     pub(super) async fn list(&self) -> Result<Vec<StorageClass>, ReconcileError> {
         if self.known.is_complete() {
             return Ok(self.known.values().into_iter().map(Arc::unwrap_or_clone).collect());
@@ -72,7 +79,8 @@ impl StorageClassCache {
     }
 }
 
-/// Whether volumes are created before there is a pod, and so before the scheduler looks.
+/// Returns whether a StorageClass provisions its volumes at once, without waiting for the scheduler
+/// to select a node for a pod.
 pub(super) fn has_immediate_binding(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer")
 }

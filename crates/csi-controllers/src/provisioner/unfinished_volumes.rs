@@ -1,4 +1,13 @@
-//! The CreateVolume calls whose outcome is unknown, and what has happened to their PVCs since.
+//! Records the CreateVolume calls whose outcome is unknown, and what has happened to their PVCs.
+//!
+//! A request is saved before its call, and removed when its volume has a PV, certainly does not
+//! exist, or was reported as a possible leak. With `--state-dir`, each request is also written to
+//! a file, so that it survives a restart.
+//!
+//! Each request has a [`PvcState`], which decides whether a retry is safe. A new request starts as
+//! `Pending`, and a request from a file as `Unknown`. The state only moves forward, in the order
+//! `Unknown`, `Pending`, `Deleted`, `Bound`. The one exception is the loss of the Lease, which
+//! turns `Pending` into `Unknown`.
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -15,13 +24,16 @@ use super::create_request::{ProvisioningRequest, is_bound};
 use super::data_source::ResolvedSource;
 use crate::api::object_id::ObjectId;
 
-/// File name extension while it is being written.
+/// The extension of a state file while it is being written.
 const TEMPORARY_EXTENSION: &str = "new";
-/// The parameters and mount options of a StorageClass can contain passwords.
+/// The permissions of a state file. Only the owner may read it, because the parameters and mount
+/// options of a StorageClass can contain passwords.
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
-/// The PVC may be gone after a restart, so a file has everything that its volume is made from.
+/// The CreateVolume requests whose outcome is unknown, by PVC. Clones share the same requests.
+///
+/// A state file contains the whole request, because the PVC may be gone after a restart.
 #[derive(Clone, Default)]
 pub(super) struct UnfinishedVolumes {
     /// None if a restart may leave volumes behind, as with external-provisioner.
@@ -31,19 +43,24 @@ pub(super) struct UnfinishedVolumes {
 
 type UnfinishedVolume = (Arc<ProvisioningRequest>, PvcState);
 
-/// What we know about the PVC of an unfinished call. A later variant replaces an earlier one.
+/// The known state of the PVC of an unfinished CreateVolume call.
+///
+/// The variants are ordered: a later variant replaces an earlier variant, but not the reverse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PvcState {
-    /// We have not seen the PVC since a restart or a handover, so it may have been bound and used.
+    /// This process has not seen the PVC since a restart or a change of the leader, so the PVC may
+    /// have been bound and used.
     Unknown,
+    /// The PVC exists and is not bound.
     Pending,
     /// The PVC was deleted without ever being bound.
     Deleted,
-    /// The PVC is or was bound, maybe by an operator and to this very volume.
+    /// The PVC is or was bound. An operator may have bound it to this very volume.
     Bound,
 }
 
 impl PvcState {
+    /// Returns the state that a PVC shows. `is_gone` says that the watch has reported its removal.
     pub(super) fn from_pvc(claim: &PersistentVolumeClaim, is_gone: bool) -> Self {
         if is_bound(claim) {
             Self::Bound
@@ -56,7 +73,8 @@ impl PvcState {
 }
 
 impl UnfinishedVolumes {
-    /// Finds what an earlier process has left.
+    /// Creates the state directory if necessary, and loads the requests that an earlier process has
+    /// left there. A file that cannot be read is logged and skipped.
     pub(super) fn open(dir: Option<PathBuf>) -> io::Result<Self> {
         let mut requests = HashMap::new();
         let Some(dir) = dir else { return Ok(Self::default()) };
@@ -86,43 +104,51 @@ impl UnfinishedVolumes {
         Ok(Self { dir: Some(dir), requests: Arc::new(Mutex::new(requests)) })
     }
 
+    /// Returns the IDs of all PVCs that have an unfinished request.
     pub(super) fn pvc_ids(&self) -> Vec<ObjectId> {
         self.requests.lock().keys().cloned().collect()
     }
 
+    /// Returns a copy of a PVC's unfinished request, if it has one.
     pub(super) fn get(&self, claim: &ObjectId) -> Option<ProvisioningRequest> {
         self.requests.lock().get(claim).map(|(request, _)| ProvisioningRequest::clone(request))
     }
 
+    /// Returns whether a PVC has an unfinished request.
     pub(super) fn contains(&self, claim: &ObjectId) -> bool {
         self.requests.lock().contains_key(claim)
     }
 
+    /// Returns the recorded state of a PVC, or `Unknown` if the PVC has no unfinished request.
     pub(super) fn pvc_state(&self, claim: &ObjectId) -> PvcState {
         self.requests.lock().get(claim).map_or(PvcState::Unknown, |(_, state)| *state)
     }
 
-    /// Records the state of a PVC, unless a later state is known.
+    /// Records the state of a PVC that has an unfinished request, unless a later state is known.
     pub(super) fn record_pvc_state(&self, claim: &ObjectId, new: PvcState) {
         if let Some((_, state)) = self.requests.lock().get_mut(claim) {
             *state = new.max(*state);
         }
     }
 
+    /// Returns the PVCs with an unfinished request that were deleted without ever being bound.
     pub(super) fn deleted_pvc_ids(&self) -> Vec<ObjectId> {
         let mut claims = self.pvc_ids();
         claims.retain(|claim| self.pvc_state(claim) == PvcState::Deleted);
         claims
     }
 
-    /// Whether the volume of some PVC is being copied from some source.
+    /// Returns whether any unfinished clone or restore satisfies `matches`, which gets the ID of
+    /// the new PVC and its source.
     pub(super) fn any_source(&self, matches: impl Fn(&ObjectId, &ResolvedSource) -> bool) -> bool {
         self.requests.lock().iter().any(|(claim, (request, _))| {
             request.source.as_ref().is_some_and(|source| matches(claim, source))
         })
     }
 
-    /// Must have returned before the driver is called, and again before the PV is written.
+    /// Adds or replaces the unfinished request of a PVC, on disk and then in memory.
+    ///
+    /// This must have returned before CreateVolume is called, and again before the PV is written.
     pub(super) async fn save(&self, request: Arc<ProvisioningRequest>) -> Result<(), String> {
         if let Some(dir) = self.dir.clone() {
             let (path, text) = (dir.join(state_file_name(&request)), serde_json::to_vec(&*request));
@@ -146,7 +172,7 @@ impl UnfinishedVolumes {
         Ok(())
     }
 
-    /// The result is certain: the volume is saved in the API server, or was not created.
+    /// Removes a request and its state file, after the request has ended.
     pub(super) fn remove(&self, request: &ProvisioningRequest) -> io::Result<()> {
         self.requests.lock().remove(&request.pvc_id());
         match &self.dir {
@@ -155,7 +181,8 @@ impl UnfinishedVolumes {
         }
     }
 
-    /// This replica will not see what happens to the pending PVCs.
+    /// Marks the pending PVCs as `Unknown`, because this replica has lost the Lease and no longer
+    /// watches them. Logs a possible leak for each request, unless its PVC is known to be deleted.
     pub(super) fn on_handover(&self) {
         for (request, state) in self.requests.lock().values_mut() {
             if *state == PvcState::Pending {
@@ -167,7 +194,8 @@ impl UnfinishedVolumes {
         }
     }
 
-    /// Logs the calls that no later process will know.
+    /// Logs a possible leak for each request if there is no state directory, because no later
+    /// process will know about these requests.
     pub(super) fn on_exit(&self) {
         if self.dir.is_none() {
             self.requests.lock().values().for_each(|(request, _)| log_unknown_outcome(request));
@@ -175,6 +203,7 @@ impl UnfinishedVolumes {
     }
 }
 
+/// Logs that the volume of an unfinished request may leak.
 fn log_unknown_outcome(request: &ProvisioningRequest) {
     tracing::warn!(
         volume = request.name,
@@ -184,7 +213,8 @@ fn log_unknown_outcome(request: &ProvisioningRequest) {
     );
 }
 
-/// Earlier releases let all users read.
+/// Restricts the permissions of a state file or directory, because earlier releases let all users
+/// read them. A symlink is left unchanged.
 fn make_private(path: &Path, mode: u32) {
     let is_plain = |metadata: fs::Metadata| !metadata.is_symlink();
     if path.symlink_metadata().is_ok_and(is_plain)

@@ -1,4 +1,4 @@
-//! Claims that have a volume of this driver.
+//! Watches, reads and patches the bound PVCs of this driver and their PVs, for the resizer.
 
 use std::sync::Arc;
 
@@ -17,9 +17,10 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::ownership::ObjectOwner;
 
-/// Adds the claims to a queue that need work, and whose volume may be ours.
+/// Adds watch listeners that queue each PVC that needs work and whose PV this process may manage.
 ///
-/// Only the volume says whose it is: a claim that was moved to another one keeps its annotations.
+/// Only the PV shows who manages the volume, because a PVC that was rebound to another PV keeps its
+/// old annotations.
 pub(super) fn watch_pvcs(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -53,16 +54,19 @@ pub(super) fn watch_pvcs(
     }));
 }
 
+/// Returns the ID of the PVC that a PV is bound to, or None if the PV is not bound.
 fn bound_pvc_id(volume: &PersistentVolume) -> Option<ObjectId> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     (volume.status.as_ref()?.phase.as_deref() == Some("Bound")).then(|| claim.into())
 }
 
+/// Returns the name of a PVC's PV, or an empty string if the PVC names no PV.
 fn pv_name(claim: &PersistentVolumeClaim) -> &str {
     claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
 }
 
-/// The volume of a claim, if it is ours.
+/// Reads the PV of a PVC. Returns None unless the PV is bound to this PVC and this process manages
+/// the PV.
 pub(super) async fn read_managed_pv(
     context: &ControllerContext,
     claim: &PersistentVolumeClaim,
@@ -77,6 +81,7 @@ pub(super) async fn read_managed_pv(
     Ok(is_ours.then_some(volume))
 }
 
+/// Applies a merge patch to a PV. Fails if another PV with the same name has replaced the PV.
 pub(super) async fn patch_pv(
     client: &Client,
     volume: &PersistentVolume,
@@ -88,7 +93,7 @@ pub(super) async fn patch_pv(
     saved.map(drop).map_err(ReconcileError::from_write_error)
 }
 
-/// Merges a patch into the status of a claim.
+/// Applies a merge patch to the status of a PVC, and returns the updated PVC.
 pub(super) async fn patch_pvc_status(
     client: &Client,
     claim: &PersistentVolumeClaim,
@@ -99,8 +104,10 @@ pub(super) async fn patch_pvc_status(
     saved.map_err(ReconcileError::from_write_error)
 }
 
-/// Saves what the driver has answered, also if the claim has changed during the call. Otherwise the
-/// call would count as still running, and be repeated although the user wants something else by now.
+/// Writes the result of a driver call into the status of a PVC, and retries after each conflict.
+///
+/// The result must be saved even if the PVC has changed during the call. Otherwise the call would
+/// count as still running, and would be repeated although the user now requests something else.
 pub(super) async fn save_call_result(
     client: &Client,
     claim: &PersistentVolumeClaim,

@@ -1,4 +1,17 @@
-//! Expands volumes whose claims ask for more.
+//! Expands the volume of each PVC that requests more than its current size.
+//!
+//! The status of the PVC stores the progress, so an expansion continues after a restart:
+//!
+//! 1. The reconciler marks the PVC as `ControllerResizeInProgress`, with the target size.
+//! 2. It calls ControllerExpandVolume.
+//! 3. It writes the new size into the PV.
+//! 4. It marks the PVC as `NodeResizePending` for the kubelet, or as finished.
+//!
+//! If the driver expands only on the node, the reconciler first checks the [`free_space`], and
+//! skips the call.
+//!
+//! After a final error, the user can request another size. After a call with an unknown outcome,
+//! the same size is retried first, because the driver may still be working on it.
 
 mod free_space;
 mod pvc_status;
@@ -33,6 +46,7 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::{csi_conversion, secrets};
 
+/// Starts the reconciler that expands volumes, and feeds its queue from the watch of PVCs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let expansion = ExpansionReconciler {
         context: context.clone(),
@@ -47,6 +61,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     }
 }
 
+/// The reconciler that expands the volume of each PVC that requests a larger size.
 struct ExpansionReconciler {
     context: ControllerContext,
     /// Held while a claim is promised space, so that no other one is promised the same.
@@ -54,7 +69,7 @@ struct ExpansionReconciler {
     refused: Once,
 }
 
-/// A volume that has to get a size.
+/// One expansion: a PVC, its PV, and the size that the volume has to reach.
 #[derive(Clone, Copy)]
 struct ExpansionTarget<'a> {
     claim: &'a PersistentVolumeClaim,
@@ -124,6 +139,7 @@ impl Reconciler for ExpansionReconciler {
 }
 
 impl ExpansionReconciler {
+    /// Calls ControllerExpandVolume, and records the result in the PV and the PVC.
     async fn expand_in_driver(
         &self,
         job: ExpansionTarget<'_>,
@@ -180,9 +196,10 @@ impl ExpansionReconciler {
         Err(error)
     }
 
-    /// Reports that the driver has returned less than the requested size.
+    /// Fails an expansion because the driver has returned less than the requested size.
     ///
-    /// The PV does not grow to that size, because the user could then no longer lower the request to it.
+    /// The PV does not grow to the returned size, because the user could then no longer lower the
+    /// request to that size. A PV that is larger than the returned size is corrected.
     async fn fail_as_too_small(
         &self,
         job: ExpansionTarget<'_>,
@@ -201,7 +218,7 @@ impl ExpansionReconciler {
         Err(reason.into())
     }
 
-    /// Fails while a pod uses a claim.
+    /// Checks that no pod uses a PVC. The check passes if the RBAC permissions forbid listing pods.
     async fn check_pvc_unused(&self, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
         // The code that reads a whole Pod would make the program much larger.
         let (client, namespace) =
@@ -232,7 +249,9 @@ impl ExpansionReconciler {
         })
     }
 
-    /// Fails if the claim has changed, and so may ask for another size.
+    /// Marks the expansion as in progress in the PVC's status, and returns the updated PVC.
+    ///
+    /// Fails if the PVC has changed since it was read, because it may now request another size.
     async fn record_start(
         &self,
         job: ExpansionTarget<'_>,
@@ -249,7 +268,8 @@ impl ExpansionReconciler {
         Ok(claim)
     }
 
-    /// Saves the new size.
+    /// Writes the new size into the PV, and marks the PVC as waiting for the kubelet or as
+    /// finished.
     async fn record_new_size(
         &self,
         job: ExpansionTarget<'_>,
@@ -282,6 +302,7 @@ impl ExpansionReconciler {
         Ok(())
     }
 
+    /// Writes the progress of an expansion into the PVC's status, even if the PVC has changed.
     async fn save_progress(
         &self,
         job: ExpansionTarget<'_>,
@@ -293,6 +314,7 @@ impl ExpansionReconciler {
         .await
     }
 
+    /// Logs a finished expansion, and tells the capacity publisher that the free space has changed.
     fn on_volume_expanded(&self, volume: &PersistentVolume, size: &Quantity) {
         tracing::info!(volume = volume.name_any(), size = size.0, "volume expanded");
         self.context.capacity_changes.add(CapacityChange::from_pv(volume));

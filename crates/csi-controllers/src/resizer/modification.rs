@@ -1,4 +1,9 @@
-//! Gives volumes other attributes when their claims name another VolumeAttributesClass.
+//! Changes the attributes of a volume when its PVC names another VolumeAttributesClass.
+//!
+//! The PVC's `status.modifyVolumeStatus` stores the progress. It is `Pending` while the class
+//! cannot be used, `InProgress` from just before the call to ControllerModifyVolume, and
+//! `Infeasible` after INVALID_ARGUMENT. After a successful call, the PV and then the PVC get the
+//! new class. A call with an unknown outcome is finished before another class is applied.
 
 mod pvc_status;
 
@@ -21,6 +26,7 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::parameters::extra_metadata_parameters;
 use crate::volumes::{attributes_class, csi_conversion, secrets};
 
+/// Starts the reconciler that modifies volumes, and feeds its queue from the watch of PVCs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let queue = WorkQueue::start(
         context,
@@ -32,6 +38,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     });
 }
 
+/// The reconciler that applies each PVC's VolumeAttributesClass to its volume.
 struct ModificationReconciler {
     context: ControllerContext,
 }
@@ -83,6 +90,8 @@ impl Reconciler for ModificationReconciler {
 }
 
 impl ModificationReconciler {
+    /// Calls ControllerModifyVolume with the parameters of a VolumeAttributesClass, and records the
+    /// result in the PV and the PVC.
     async fn modify_volume(
         &self,
         claim: &PersistentVolumeClaim,

@@ -1,4 +1,4 @@
-//! The calls to the driver, with the same interface for single snapshots and for groups.
+//! Makes the CSI calls for snapshots, with one interface for single snapshots and group snapshots.
 
 use std::collections::HashMap;
 
@@ -13,30 +13,35 @@ use tonic::Code;
 use crate::api::error::ReconcileError;
 use crate::runtime::context::ControllerContext;
 
+/// The parameters or secrets in a CSI request.
 type StringMap = HashMap<String, String>;
 
-/// What a snapshot is made of.
+/// The IDs of the volumes from which a snapshot or group snapshot is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SourceVolumes<'a> {
     Single(&'a String),
     Group(&'a [String]),
 }
 
-/// What the driver calls a snapshot, or a group and its members.
+/// The driver's ID of a snapshot, or the IDs of a group snapshot and its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotHandle<'a> {
     Single(&'a str),
+    /// The ID of the group snapshot, and the IDs of its member snapshots.
     Group(&'a str, Vec<String>),
 }
 
-/// What the driver says about a snapshot. A group is one with members.
+/// The driver's description of a snapshot or a group snapshot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SnapshotResponse {
+    /// The single snapshot, or the ID, creation time and readiness of the group snapshot.
     pub(super) snapshot: Snapshot,
+    /// The member snapshots of a group snapshot. The list is empty for a single snapshot.
     pub(super) members: Vec<Snapshot>,
 }
 
 impl SnapshotHandle<'_> {
+    /// Returns the ID of the single snapshot or of the whole group snapshot.
     pub(super) fn id(&self) -> &str {
         let (Self::Single(id) | Self::Group(id, _)) = self;
         id
@@ -62,6 +67,7 @@ impl From<VolumeGroupSnapshot> for SnapshotResponse {
     }
 }
 
+/// Calls CreateSnapshot or CreateVolumeGroupSnapshot. Fails if the response contains no ID.
 pub(super) async fn create_snapshot(
     context: &ControllerContext,
     volumes: SourceVolumes<'_>,
@@ -102,7 +108,10 @@ pub(super) async fn create_snapshot(
     })
 }
 
-/// Looks for something that exists already. The response may spell its ID in another way.
+/// Looks up an existing snapshot or group snapshot in the driver. Returns None if it is not found.
+///
+/// The response may spell the ID differently than `handle` does. If the driver cannot list
+/// snapshots, a single snapshot is assumed to be ready, and the response has no ID.
 pub(super) async fn find_snapshot(
     context: &ControllerContext,
     handle: SnapshotHandle<'_>,
@@ -148,6 +157,7 @@ pub(super) async fn find_snapshot(
     }
 }
 
+/// Calls DeleteSnapshot or DeleteVolumeGroupSnapshot.
 pub(super) async fn delete_snapshot(
     context: &ControllerContext,
     handle: SnapshotHandle<'_>,

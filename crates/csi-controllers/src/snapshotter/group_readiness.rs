@@ -1,4 +1,6 @@
-//! What the driver has last said about the group of a snapshot.
+//! Finds out from a VolumeGroupSnapshotContent whether a member snapshot of the group is ready.
+//!
+//! This is needed for drivers without ListSnapshots, which report readiness only for the group.
 
 use std::time::Duration;
 
@@ -14,19 +16,21 @@ use crate::api::pagination;
 use crate::api::snapshot_types::{SnapshotContent, SnapshotContentStatus, SnapshotKind};
 use crate::runtime::context::ControllerContext;
 
-/// The versions of the API for groups, the newest first.
+/// The supported versions of the group snapshot API, newest first.
 pub(super) const GROUP_API_VERSIONS: [SnapshotKind; 2] =
     [SnapshotKind::Group("v1"), SnapshotKind::Group("v1beta2")];
 
-/// The members of a group ask at about the same time, and share one list.
+/// How long a list of unready group snapshots is reused. The members of a group are checked at
+/// about the same time, and share one list.
 const GROUP_LIST_MAX_AGE: Duration = Duration::from_secs(8);
 
-/// The driver's groups that were not ready at the last list, and the time of that list.
+/// A cache of the statuses of the driver's unready group snapshots, with the time of their list.
 #[derive(Default)]
 pub(super) struct UnreadyGroupCache(Mutex<Option<(Instant, Vec<SnapshotContentStatus>)>>);
 
 impl UnreadyGroupCache {
-    /// Whether a member has to wait for its group. False if that cannot be found.
+    /// Returns whether a member snapshot has to wait, because neither its group nor the group's
+    /// entry for the member is ready. Returns false if the group cannot be found.
     pub(super) async fn must_wait_for_group(
         &self,
         context: &ControllerContext,
@@ -56,6 +60,9 @@ impl UnreadyGroupCache {
     }
 }
 
+/// Returns the statuses of the driver's VolumeGroupSnapshotContents that are not ready.
+///
+/// The result is empty if the cluster lacks the CRD, or if the RBAC permissions forbid the list.
 async fn list_unready_groups(
     context: &ControllerContext,
 ) -> Result<Vec<SnapshotContentStatus>, ReconcileError> {

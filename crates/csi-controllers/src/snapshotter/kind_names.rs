@@ -1,13 +1,20 @@
-//! The names that differ between single snapshots and groups.
+//! Defines the Kubernetes names that differ between single snapshots and group snapshots.
 
+/// The finalizer, annotations, fields and event reasons of either single snapshots or group
+/// snapshots.
 pub(super) struct SnapshotKindNames {
     /// The kind that users create, as in parameters and placeholders.
     pub(super) object: &'static str,
+    /// The finalizer that keeps a snapshot content until its snapshot is deleted in the driver.
     pub(super) finalizer: &'static str,
-    /// There while it is uncertain whether the driver has created it. It is an annotation for
-    /// csi-snapshotter, and a label because the snapshot-controller overwrites annotations by older ones.
+    /// The key that marks a snapshot content while it is unknown whether the driver has created
+    /// the snapshot.
+    ///
+    /// The key is written as an annotation, for csi-snapshotter. It is also written as a label,
+    /// because the snapshot-controller can overwrite the annotations with an older version.
     pub(super) being_created: &'static str,
-    /// Written by the snapshot-controller: the user's object is being deleted.
+    /// The annotation with which the snapshot-controller says that the user's VolumeSnapshot or
+    /// VolumeGroupSnapshot is being deleted.
     pub(super) being_deleted: &'static str,
     /// Written by the snapshot-controller: the secret with which it is created and deleted.
     pub(super) secret: [&'static str; 2],
@@ -53,16 +60,21 @@ pub(super) const GROUP_SNAPSHOT_NAMES: SnapshotKindNames = SnapshotKindNames {
     deletion_failed: "GroupSnapshotDeleteError",
 };
 
-/// The secrets that a class of either kind may name.
+/// The purposes for which a VolumeSnapshotClass or VolumeGroupSnapshotClass may name a Secret, as
+/// in `csi.storage.k8s.io/PURPOSE-secret-name`.
 pub(super) const SECRET_PURPOSES: [&str; 4] = [
     "snapshotter",
     "group-snapshotter",
     SINGLE_SNAPSHOT_NAMES.lookup_secret,
     GROUP_SNAPSHOT_NAMES.lookup_secret,
 ];
-/// An annotation on the contents that the snapshot-controller creates for the members of a group.
+/// The annotation with the group's ID, which the snapshot-controller puts on the
+/// VolumeSnapshotContent of each member of a group snapshot.
 pub(super) const GROUP_MEMBER_ANNOTATION: &str =
     "groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle";
-/// A label on an imported snapshot that belongs to a group in the driver. With the group in its status,
-/// the VolumeSnapshot would never become ready.
+/// The label that marks an imported VolumeSnapshotContent whose snapshot belongs to a group in the
+/// driver.
+///
+/// The group's ID is not written into the status, because the VolumeSnapshot would then never
+/// become ready.
 pub(super) const IMPORTED_MEMBER_LABEL: &str = "csi-identity/group-member";

@@ -1,7 +1,11 @@
-//! Labels the contents of this node that do not say where they are.
+//! Adds the `managed-by` label to snapshot contents that belong to this node but do not say so.
 //!
-//! People who write a content for an existing snapshot do not set the label. The snapshot-controller
-//! only does so with `--enable-distributed-snapshotting`, and never for groups.
+//! People who write a content for an existing snapshot do not set the label. The
+//! snapshot-controller sets it only with `--enable-distributed-snapshotting`, and never for groups.
+//!
+//! All nodes see each unlabelled content. A node adopts a content if it has the source volumes, or
+//! if its driver knows the imported snapshot. The write includes the resource version, so only the
+//! first node succeeds. If no node adopts a content, some node emits a warning from time to time.
 
 use std::collections::HashMap;
 use std::slice::from_ref;
@@ -28,10 +32,11 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::ownership::ObjectOwner;
 
-/// How often some node says that none has taken a content.
+/// How often some node warns that no node has adopted a snapshot content.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns the listener for contents without the label.
+/// Starts the reconciler that adopts snapshot contents, and returns the listener for the watch of
+/// unlabelled contents.
 pub(super) fn start(
     watches: &mut SharedWatches,
     snapshots: Arc<SnapshotReconciler>,
@@ -53,6 +58,7 @@ pub(super) fn start(
     }
 }
 
+/// The reconciler that labels an unlabelled snapshot content if its data is on this node.
 struct AdoptionReconciler {
     snapshots: Arc<SnapshotReconciler>,
     /// The volumes of this node.
@@ -111,7 +117,7 @@ impl Reconciler for AdoptionReconciler {
 }
 
 impl AdoptionReconciler {
-    /// Reads the volumes again, because a break of the watch can hide that one was deleted or replaced.
+    /// Returns whether this node has a PV for each of the given volume handles.
     async fn has_all_volumes(&self, handles: &[String]) -> Result<bool, ReconcileError> {
         let volumes = Api::<PersistentVolume>::all(self.snapshots.context.client.clone());
         let driver = &self.snapshots.context.driver;
@@ -133,6 +139,8 @@ impl AdoptionReconciler {
         Ok(true)
     }
 
+    /// Requeues a snapshot content that is not on this node. If no other node has adopted the
+    /// content after a while, fails with advice for the user.
     async fn wait_for_other_node(
         &self,
         id: &ObjectId,

@@ -1,4 +1,15 @@
-//! Does the next step for the content of a snapshot or a group.
+//! Creates, checks and deletes the snapshot of each VolumeSnapshotContent or
+//! VolumeGroupSnapshotContent.
+//!
+//! A new content goes through these steps:
+//!
+//! 1. The content gets the finalizer, and a mark that says that its snapshot is being created.
+//! 2. The reconciler calls CreateSnapshot, and repeats the call until the snapshot is ready.
+//! 3. After each response, the snapshot's ID is saved in the status, and then the mark is removed.
+//!    The mark is also removed after an error that proves that no snapshot exists.
+//!
+//! A content with the mark keeps its finalizer. Its creation is finished first, because only the
+//! response contains the ID with which the snapshot can be deleted.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -28,9 +39,11 @@ use crate::runtime::queue::{Reconciler, RetryState};
 use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::secrets;
 
+/// The reconciler that creates and deletes snapshots in the driver. One instance handles either
+/// VolumeSnapshotContents or VolumeGroupSnapshotContents.
 pub(super) struct SnapshotReconciler {
     pub(super) context: ControllerContext,
-    /// Known before there is any work.
+    /// The kind and API version of the snapshot contents. It is set before their watch starts.
     kind: OnceLock<SnapshotKind>,
     groups: UnreadyGroupCache,
 }
@@ -107,7 +120,8 @@ impl Reconciler for SnapshotReconciler {
         }
     }
 
-    /// The snapshot-controller copies the error in the status to where users look.
+    /// Emits a warning event. A failed creation or check is also written into the content's status,
+    /// from where the snapshot-controller copies it to the user's VolumeSnapshot.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let names = if self.kind() == SnapshotKind::Single {
             SINGLE_SNAPSHOT_NAMES
@@ -137,15 +151,18 @@ impl SnapshotReconciler {
         Self { context, kind: OnceLock::new(), groups: UnreadyGroupCache::default() }
     }
 
+    /// Sets the kind and API version of the snapshot contents. Only the first call has an effect.
     pub(super) fn set_kind(&self, kind: SnapshotKind) {
         self.kind.get_or_init(|| kind);
     }
 
+    /// Returns the API for the kind of snapshot content that this reconciler manages.
     pub(super) fn content_api(&self) -> Api<SnapshotContent> {
         Api::all_with(self.context.client.clone(), &self.kind())
     }
 
-    /// Asks the driver for something that exists already.
+    /// Looks up an existing snapshot or group snapshot in the driver, with the Secret that the
+    /// content or its class names. Returns None if the driver does not find the snapshot.
     pub(super) async fn find_existing(
         &self,
         content: &SnapshotContent,
@@ -172,6 +189,7 @@ impl SnapshotReconciler {
         .await
     }
 
+    /// Applies a merge patch to a snapshot content.
     pub(super) async fn patch_content(
         &self,
         id: &ObjectId,
@@ -182,7 +200,8 @@ impl SnapshotReconciler {
         Ok(())
     }
 
-    /// Creates it, or asks with the same call whether it is ready now.
+    /// Calls the driver to create a content's snapshot or group snapshot. The same call is repeated
+    /// to find out whether the snapshot has become ready.
     async fn create_or_poll(
         &self,
         content: &SnapshotContent,
@@ -220,7 +239,10 @@ impl SnapshotReconciler {
         response
     }
 
-    /// Removes the mark that the content had before this attempt, or that `create` has added.
+    /// Removes the "being created" mark from a snapshot content.
+    ///
+    /// `content` is the version from the start of this attempt. If that version has no snapshot ID,
+    /// [`Self::create_or_poll`] may have added the mark since.
     async fn remove_creation_mark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
         if content.has_creation_mark() || content.saved_handle().is_none() {
             self.patch_content(&ObjectId::from_object(content), content.creation_mark_patch(false))
@@ -229,7 +251,10 @@ impl SnapshotReconciler {
         Ok(())
     }
 
-    /// Asks whether something is ready that was not created for this object.
+    /// Queries the driver for the state of an imported snapshot, or of a member of a group
+    /// snapshot.
+    ///
+    /// If an imported snapshot turns out to belong to a group, its content gets a label.
     async fn check_existing(
         &self,
         content: &SnapshotContent,
@@ -257,6 +282,7 @@ impl SnapshotReconciler {
         Ok(response)
     }
 
+    /// Deletes a snapshot or group snapshot in the driver, and clears the content's status.
     async fn delete_in_driver(
         &self,
         content: &SnapshotContent,
@@ -282,6 +308,7 @@ impl SnapshotReconciler {
         self.patch_status(&ObjectId::from_object(content), content.status_after_deletion()).await
     }
 
+    /// Checks that the driver supports this reconciler's kind of snapshots, and that it is ready.
     fn check_driver(&self) -> Result<(), ReconcileError> {
         let ControllerContext { driver, driver_watch, .. } = &self.context;
         match self.kind() {
@@ -297,7 +324,9 @@ impl SnapshotReconciler {
         }
     }
 
-    /// None if there is no class.
+    /// Reads the parameters of a content's VolumeSnapshotClass or VolumeGroupSnapshotClass.
+    ///
+    /// Returns None if the content names no class, or if the class does not exist.
     async fn class_parameters(
         &self,
         content: &SnapshotContent,
@@ -315,6 +344,7 @@ impl SnapshotReconciler {
             .map(|it| from_value(it.data["parameters"].clone()).unwrap_or_default()))
     }
 
+    /// Adds or removes the finalizer that keeps a snapshot content until its snapshot is deleted.
     async fn set_finalizer(
         &self,
         content: &SnapshotContent,
@@ -331,25 +361,32 @@ impl SnapshotReconciler {
         .await
     }
 
+    /// Merges fields into the status of a snapshot content.
     async fn patch_status(&self, id: &ObjectId, status: Value) -> Result<(), ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
         let saved = self.content_api().patch_status(&id.key.name, &patch).await;
         saved.map(drop).map_err(ReconcileError::from_write_error)
     }
 
-    /// For the whole cluster it is unknown where, so that is left to the next poll.
+    /// Tells the capacity publisher that a snapshot has changed this node's free space.
+    ///
+    /// A cluster-wide snapshotter does not know the affected topology segment, so it leaves the
+    /// update to the next poll.
     fn on_capacity_changed(&self) {
         if self.context.driver.local_node().is_some() {
             self.context.capacity_changes.add(CapacityChange::Everything);
         }
     }
 
+    /// Returns the kind and API version of the contents that this reconciler manages.
     fn kind(&self) -> SnapshotKind {
         self.kind.get().copied().unwrap_or_default()
     }
 }
 
-/// Whether there may be a snapshot after an error, or if it `was_uncertain` already.
+/// Returns whether a snapshot may exist although CreateSnapshot has failed with `code`.
+///
+/// `had_unknown_outcome` says that the outcome of an earlier call is still unknown.
 fn snapshot_may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
     match code {
         // A snapshot for which a node's disk has no space must stay deletable. A cloud also returns this code

@@ -1,4 +1,6 @@
-//! What a content says about its snapshot or group, and what has to be written there.
+//! Decides the next step for a snapshot content, and builds the patches that update the content.
+//!
+//! Nothing in this file calls the driver or the API server.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,28 +24,31 @@ use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::parameters::{find_unknown_parameter, parameters_for_driver};
 use crate::volumes::secrets;
 
-/// Where a snapshot or group comes from.
+/// The source of a snapshot content: volumes to take a new snapshot of, or an existing snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotOrigin<'a> {
+    /// The driver has to take a new snapshot of these volumes.
     New(SourceVolumes<'a>),
+    /// The snapshot already exists in the driver, with this ID.
     Existing(SnapshotHandle<'a>),
 }
 
-/// What a content needs.
+/// The next action that the snapshotter has to take for a snapshot content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotStep<'a> {
     Nothing,
-    /// Find out whether this node has it.
+    /// Find out whether the snapshot belongs to this node, and if so, label the content.
     Adopt,
-    /// Create it, or find out whether it is ready.
+    /// Create the snapshot, or check whether an existing snapshot is ready.
     Make(SnapshotOrigin<'a>),
-    /// It is ready, but still marked as unfinished.
+    /// Remove the "being created" mark from a content whose snapshot is ready.
     RemoveCreationMark,
-    /// Remove the finalizer, and before that maybe something in the driver.
+    /// Delete the snapshot in the driver if a handle is given, and then remove the finalizer.
     Delete(Option<SnapshotHandle<'a>>),
 }
 
 impl SnapshotContent {
+    /// Decides the next action for this content. A content of another driver or node needs none.
     pub(super) fn next_step(&self, driver: &DriverInfo) -> SnapshotStep<'_> {
         let (owner, names) =
             (driver.owner_of_snapshot_content(&self.spec.driver, self), self.kind_names());
@@ -91,6 +96,7 @@ impl SnapshotContent {
         SnapshotStep::Make(source)
     }
 
+    /// Returns the source that this content's spec names, or None if `spec.source` is invalid.
     pub(super) fn origin(&self) -> Option<SnapshotOrigin<'_>> {
         let source = &self.spec.source;
         Some(
@@ -109,7 +115,8 @@ impl SnapshotContent {
         )
     }
 
-    /// What the driver calls it, once that is saved.
+    /// Returns the driver's ID of the snapshot from this content's status, or None if no ID has
+    /// been saved yet.
     pub(super) fn saved_handle(&self) -> Option<SnapshotHandle<'_>> {
         let status = self.status.as_ref()?;
         if !self.is_group() {
@@ -126,11 +133,12 @@ impl SnapshotContent {
         Some(SnapshotHandle::Group(status.volume_group_snapshot_handle.as_ref()?, members))
     }
 
+    /// Returns the finalizer, annotation and field names for this kind of content.
     pub(super) fn kind_names(&self) -> SnapshotKindNames {
         if self.is_group() { GROUP_SNAPSHOT_NAMES } else { SINGLE_SNAPSHOT_NAMES }
     }
 
-    /// Whether it is a single snapshot that belongs to a group.
+    /// Returns whether this content is a single snapshot that belongs to a group snapshot.
     pub(super) fn is_group_member(&self) -> bool {
         let has_group =
             self.status.as_ref().is_some_and(|it| it.volume_group_snapshot_handle.is_some());
@@ -140,25 +148,29 @@ impl SnapshotContent {
                 || self.labels().contains_key(IMPORTED_MEMBER_LABEL))
     }
 
-    /// Whether it is a member whose object the snapshot-controller has created.
+    /// Returns whether the snapshot-controller has created this content for a member of a new group
+    /// snapshot. The result is false for an imported member.
     pub(super) fn is_created_with_group(&self) -> bool {
         self.is_group_member() && self.spec.source.volume_handle.is_some()
     }
 
-    /// Whether the driver may have created it without our knowing.
+    /// Returns whether this content has the "being created" mark, which means that the driver may
+    /// have created a snapshot whose ID is not saved yet.
     pub(super) fn has_creation_mark(&self) -> bool {
         [self.labels(), self.annotations()]
             .iter()
             .any(|it| it.contains_key(self.kind_names().being_created))
     }
 
-    /// Marks it as unfinished, or as finished.
+    /// Builds the merge patch that adds or removes the "being created" label and annotation.
     pub(super) fn creation_mark_patch(&self, is_unfinished: bool) -> Value {
         let mark = json!({self.kind_names().being_created: is_unfinished.then_some("yes")});
         json!({"metadata": {"uid": self.metadata.uid, "labels": mark, "annotations": mark}})
     }
 
-    /// Name and parameters for the driver. Fails if it cannot be what its class asks for.
+    /// Returns the name and the parameters with which the driver creates this content's snapshot.
+    ///
+    /// Fails if the class has an unknown reserved parameter, or if the content is not bound.
     pub(super) fn name_and_parameters(
         &self,
         class: &BTreeMap<String, String>,
@@ -191,13 +203,14 @@ impl SnapshotContent {
         Ok((name_from_uid(&names.prefix, uid, names.uid_digits), parameters))
     }
 
-    /// The secret that the driver needs to create and delete it.
+    /// Returns the Secret for creating and deleting the snapshot, from this content's annotations.
     pub(super) fn secret_ref(&self) -> Option<SecretReference> {
         secrets::secret_ref_from_annotations(self, self.kind_names().secret)
     }
 
-    /// Fails if the driver has returned another snapshot than before. A new snapshot has the data of a
-    /// later moment, so it cannot replace a lost snapshot.
+    /// Checks that the driver's response contains the snapshot IDs that this content has saved.
+    ///
+    /// A new snapshot has the data of a later time, so it must not replace a lost snapshot.
     pub(super) fn check_same_snapshot(&self, response: &SnapshotResponse) -> Result<(), String> {
         let Some(saved) = self.saved_handle() else { return Ok(()) };
         let (mut old, mut new) = (vec![saved.id()], vec![&*response.snapshot.snapshot_id]);
@@ -219,7 +232,9 @@ impl SnapshotContent {
         ))
     }
 
-    /// What has to change in the status after a response. What is known already stays.
+    /// Builds the status fields that have to change after a response from the driver.
+    ///
+    /// A snapshot ID, creation time or size that is already in the status is not overwritten.
     pub(super) fn status_patch_for(&self, response: &SnapshotResponse) -> Value {
         let (old, snapshot) = (self.status.clone().unwrap_or_default(), &response.snapshot);
         let mut status = json!({"readyToUse": snapshot.ready_to_use});
@@ -244,23 +259,26 @@ impl SnapshotContent {
         status
     }
 
-    /// Says that it is gone, so that it is not copied while its object still exists.
+    /// Builds the patch that clears the status after the snapshot was deleted in the driver, so
+    /// that nobody restores the snapshot while the content still exists.
     pub(super) fn status_after_deletion(&self) -> Value {
         let fields = [self.kind_names().handle, "readyToUse", "creationTime", "restoreSize"];
         fields.into_iter().map(|field| (field, Value::Null)).collect()
     }
 
+    /// Returns whether this content is a VolumeGroupSnapshotContent, judging by its source.
     fn is_group(&self) -> bool {
         !self.spec.source.volume_handles.is_empty()
             || self.spec.source.group_snapshot_handles.is_some()
     }
 
-    /// The VolumeSnapshot or VolumeGroupSnapshot that this is bound to.
+    /// Returns the UID of the VolumeSnapshot or VolumeGroupSnapshot that this content is bound to.
     fn bound_snapshot_uid(&self) -> Option<&str> {
         self.spec.snapshot_ref.uid.as_deref().filter(|uid| !uid.is_empty())
     }
 }
 
+/// Builds the entry for one member snapshot in the `volumeSnapshotInfoList` of a group's status.
 fn member_status(snapshot: &Snapshot) -> Value {
     let mut member = json!({
         "volumeHandle": snapshot.source_volume_id,
@@ -276,7 +294,10 @@ fn member_status(snapshot: &Snapshot) -> Value {
     member
 }
 
-/// None if a later response may have it: some drivers say 0 until the snapshot is ready.
+/// Returns the creation time of a snapshot, or the current time if the driver reports no time.
+///
+/// Returns None if a later response may contain the time, because some drivers return 0 until the
+/// snapshot is ready.
 fn creation_time(snapshot: &Snapshot) -> Option<Timestamp> {
     match snapshot.creation_time {
         Some(time) if time.seconds > 0 => Timestamp::new(time.seconds, time.nanos).ok(),
@@ -285,6 +306,7 @@ fn creation_time(snapshot: &Snapshot) -> Option<Timestamp> {
     }
 }
 
+/// Converts a time into nanoseconds since 1970. Returns None if the number does not fit in an i64.
 fn unix_nanoseconds(time: Timestamp) -> Option<i64> {
     time.as_nanosecond().try_into().ok()
 }
@@ -296,7 +318,8 @@ mod tests {
     use super::*;
     use crate::api::well_known_names::MANAGED_BY_LABEL;
 
-    /// A content as the snapshot-controller writes it, with changes.
+    /// Builds a VolumeSnapshotContent as the snapshot-controller writes it, after `change` has
+    /// edited its JSON.
     fn example_content(change: impl FnOnce(&mut Value)) -> SnapshotContent {
         let mut content = json!({
             "metadata": {
@@ -319,11 +342,13 @@ mod tests {
         from_value(content).unwrap()
     }
 
+    /// Gives a VolumeSnapshotContent the status of a ready snapshot with the ID `s1`.
     fn set_ready(content: &mut Value) {
         let status = json!({"snapshotHandle": "s1", "readyToUse": true, "creationTime": 5, "restoreSize": 7});
         content["status"] = status;
     }
 
+    /// Annotates a VolumeSnapshotContent as a member of a group snapshot.
     fn add_to_group(content: &mut Value) {
         content["metadata"]["annotations"][GROUP_MEMBER_ANNOTATION] = json!("group");
     }
@@ -341,16 +366,20 @@ mod tests {
         }
     }
 
+    /// Marks a VolumeSnapshotContent as being deleted, together with its VolumeSnapshot.
     fn mark_as_deleted(content: &mut Value) {
         content["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
         content["metadata"]["annotations"][SINGLE_SNAPSHOT_NAMES.being_deleted] = json!("yes");
     }
 
+    /// Marks a VolumeSnapshotContent as being deleted, and removes all its other annotations.
     fn keep_only_deletion_annotation(content: &mut Value) {
         mark_as_deleted(content);
         content["metadata"]["annotations"] = json!({SINGLE_SNAPSHOT_NAMES.being_deleted: "yes"});
     }
 
+    /// Turns a VolumeSnapshotContent into a handwritten content for the existing snapshot `s1`,
+    /// without a label, a finalizer or a binding.
     fn make_imported(content: &mut Value) {
         content["metadata"]["labels"] = json!(null);
         content["metadata"]["finalizers"] = json!(null);

@@ -1,4 +1,8 @@
-//! Which volumes are attached somewhere.
+//! Tracks which PVs have a VolumeAttachment, so that an attached volume is not deleted.
+//!
+//! The data comes from the watch of VolumeAttachments, which can lag behind the API server.
+//! [`AttachedPvs::is_attached`] trusts the watch. Before a volume is deleted,
+//! [`AttachedPvs::is_attached_now`] also checks that the watch has caught up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,7 +19,7 @@ use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
 use crate::api::watch_index::WatchIndex;
 
-/// The PersistentVolumes that VolumeAttachments of all drivers need. Clones share them.
+/// The set of PVs that have a VolumeAttachment, for all drivers. Clones share the same set.
 #[derive(Clone, Default)]
 pub(crate) struct AttachedPvs {
     /// Empty for an inline volume.
@@ -27,6 +31,7 @@ pub(crate) struct AttachedPvs {
 }
 
 impl AttachedPvs {
+    /// Updates the set with an event from the watch of VolumeAttachments.
     pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
         self.volumes.update(event, |attachment| Some(pv_name_of(attachment).into()));
         match event {
@@ -39,7 +44,9 @@ impl AttachedPvs {
         }
     }
 
-    /// Whether the watch shows that a volume is needed. Fails until all attachments are known.
+    /// Returns whether the watch shows a VolumeAttachment for a PV.
+    ///
+    /// Fails until the watch has listed all VolumeAttachments.
     pub(crate) async fn is_attached(
         &self,
         client: &Client,
@@ -53,10 +60,12 @@ impl AttachedPvs {
         Err(ReconcileError::Pending("the VolumeAttachments are not known yet"))
     }
 
-    /// Like `is_attached`, but it does not trust a watch that may be older than this version of the PV.
+    /// Returns whether a PV has a VolumeAttachment, without trusting a watch that may be older than
+    /// this version of the PV.
     ///
-    /// It compares the watch with the API server's list. If there are more than 100 VolumeAttachments,
-    /// it compares only the first 100 and the total number.
+    /// If the watch may be older, it is compared with a list from the API server. With more than
+    /// 100 VolumeAttachments, only the first 100 and the total number are compared. Fails if the
+    /// watch is behind and the list does not rule out an attachment.
     pub(crate) async fn is_attached_now(
         &self,
         client: &Client,
@@ -95,11 +104,14 @@ impl AttachedPvs {
     }
 }
 
+/// Returns the name of a VolumeAttachment's PV, or an empty string for an inline volume.
 fn pv_name_of(attachment: &VolumeAttachment) -> &str {
     attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default()
 }
 
-/// The versions of all resources in one etcd are comparable. 0 if the server has no numbers.
+/// Parses a resource version as a number. Returns 0 if the version is missing or not a number.
+///
+/// The versions of different kinds of objects are comparable if one etcd stores them all.
 fn parse_resource_version(version: Option<String>) -> u64 {
     version.and_then(|version| version.parse().ok()).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! VolumeAttributesClasses, which Kubernetes has since 1.34.
+//! Reads VolumeAttributesClasses, which Kubernetes has had since 1.34.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,9 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::volumes::driver_info::DriverInfo;
 
-/// What a class means for the driver, or why it cannot be used.
+/// Reads a VolumeAttributesClass, and returns its parameters for the driver.
+///
+/// Fails if the driver cannot modify volumes, or if the class is missing or for another driver.
 pub(crate) async fn read_attributes_class_parameters(
     client: &Client,
     driver: &DriverInfo,

@@ -1,4 +1,4 @@
-//! Collects where the free capacity may have changed.
+//! Tells the capacity publisher where the free capacity may have changed.
 
 use std::mem::take;
 
@@ -6,22 +6,27 @@ use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolume};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// More count as a change of everything. Without capacity tracking, they are never taken.
+/// The largest number of changes that are stored. More changes are merged into
+/// [`CapacityChange::Everything`].
+///
+/// The limit is needed because nothing takes the changes if capacity tracking is off.
 const MAX_CHANGES: usize = 100;
 
+/// The part of the published capacity that has to be refreshed.
 #[derive(Debug, PartialEq)]
 pub(crate) enum CapacityChange {
+    /// The capacity may have changed for all StorageClasses in all topology segments.
     Everything,
-    /// Which CSIStorageCapacities there are, or should be.
+    /// The set of CSIStorageCapacity objects that exist, or that should exist, may have changed.
     CapacityObjects,
-    /// All StorageClasses in some topology segments.
+    /// The capacity may have changed for all StorageClasses in the selected topology segments.
     Nodes(NodeSelector),
-    /// One StorageClass in all segments.
+    /// The capacity may have changed for the named StorageClass in all topology segments.
     StorageClass(String),
 }
 
 impl CapacityChange {
-    /// What changes when a volume is created, expanded or deleted.
+    /// Returns the capacity that is affected when a PV's volume is created, expanded or deleted.
     pub(crate) fn from_pv(volume: &PersistentVolume) -> Self {
         let spec = volume.spec.as_ref();
         let nodes = spec.and_then(|it| it.node_affinity.clone()?.required).map(Self::Nodes);
@@ -30,13 +35,16 @@ impl CapacityChange {
     }
 }
 
+/// The capacity changes that the controllers have reported and the publisher has not handled yet.
 #[derive(Default)]
 pub(crate) struct CapacityChanges {
     changes: Mutex<Vec<CapacityChange>>,
+    /// The notification that wakes the publisher after a change was added.
     added: Notify,
 }
 
 impl CapacityChanges {
+    /// Records a change, and wakes the capacity publisher.
     pub(crate) fn add(&self, change: CapacityChange) {
         let mut changes = self.changes.lock();
         if changes.len() == MAX_CHANGES {
@@ -47,7 +55,7 @@ impl CapacityChanges {
         self.added.notify_one();
     }
 
-    /// Waits for changes, and takes them.
+    /// Waits until a change is added, and then removes and returns all recorded changes.
     pub(crate) async fn wait_and_take(&self) -> Vec<CapacityChange> {
         self.added.notified().await;
         take(&mut self.changes.lock())

@@ -1,4 +1,4 @@
-//! How a volume is used: its access modes and volume mode, in the words of CSI.
+//! Converts the source, access modes and volume mode of a PV into the types of CSI.
 
 use std::borrow::Cow;
 
@@ -15,13 +15,15 @@ use crate::volumes::migration::InTreePlugin;
 
 const NOT_CSI_ERROR: &str = "the PV is not a CSI volume";
 
-/// Returns the namespace of the PVC that a PV is or was bound to. It is empty if the PV has no `claimRef`.
+/// Returns the namespace of the PVC that a PV is or was bound to.
+///
+/// The result is empty if the PV has no `claimRef`.
 pub(crate) fn pvc_namespace(volume: &PersistentVolume) -> &str {
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     claim.and_then(|claim| claim.namespace.as_deref()).unwrap_or_default()
 }
 
-/// The CSI source of a PV. An in-tree PV is translated, and a CSI PV is only borrowed.
+/// Returns the CSI source of a PV. An in-tree PV is translated first.
 pub(crate) fn csi_source(
     volume: &PersistentVolume,
 ) -> Result<Cow<'_, CSIPersistentVolumeSource>, String> {
@@ -32,7 +34,9 @@ pub(crate) fn csi_source(
     csi.ok_or_else(|| NOT_CSI_ERROR.to_owned())
 }
 
-/// What a driver has to know about a volume to publish or expand it. The volume may have no file system yet.
+/// Builds the CSI volume capability that the driver needs to publish or expand a PV's volume.
+///
+/// `default_fs_type` is used if the PV names no filesystem. The volume may not be formatted yet.
 pub(crate) fn volume_capability(
     volume: &PersistentVolume,
     driver: &DriverInfo,
@@ -54,7 +58,7 @@ pub(crate) fn volume_capability(
     Ok(VolumeCapability { access_mode: Some(AccessMode { mode }), access_type })
 }
 
-/// A raw block device or a file system.
+/// Converts a Kubernetes volume mode into a CSI access type: a raw block device or a filesystem.
 pub(crate) fn access_type(
     volume_mode: Option<&str>,
     fs_type: Option<String>,
@@ -70,6 +74,7 @@ pub(crate) fn access_type(
     }
 }
 
+/// Converts a Kubernetes access mode into a CSI access mode that the driver supports.
 pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, String> {
     let knows_single_node_modes =
         driver.has_capability(ControllerCapability::SingleNodeMultiWriter);
@@ -83,7 +88,7 @@ pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, Strin
     })
 }
 
-/// The spec of a PV as its CSI driver sees it.
+/// Returns the spec of a PV, translated to CSI if the PV is an in-tree PV.
 fn translated_spec(volume: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
     let spec = volume.spec.as_ref().ok_or(NOT_CSI_ERROR)?;
     match InTreePlugin::from_pv_spec(spec) {

@@ -1,42 +1,46 @@
-//! The driver that the controllers work for: what it is called, what it can do, and for which volumes.
+//! Describes the driver that the controllers work for: its name, capabilities and scope.
 
 use std::collections::BTreeMap;
 
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::Topology;
 
+/// The label that names the driver on CSIStorageCapacity objects and on PVs of local volumes.
 pub(crate) const DRIVER_NAME_LABEL: &str = "csi.storage.k8s.io/drivername";
-/// What external-provisioner calls itself on each node.
+/// The name that external-provisioner gives itself in the `managed-by` label.
 const UPSTREAM_MANAGER_NAME: &str = "external-provisioner";
 const MAX_LABEL_VALUE_LENGTH: usize = 63;
 
-/// What the decisions depend on.
+/// The properties of the driver on which the controllers base their decisions.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DriverInfo {
-    /// Such as `disk.acme.io`.
+    /// The name of the driver, such as `disk.acme.io`.
     pub(crate) name: String,
     pub(crate) scope: ManagedScope,
     pub(crate) capabilities: Vec<ControllerCapability>,
-    /// Whether it makes snapshots of several volumes at once.
+    /// Whether the driver can take a snapshot of several volumes at once.
     pub(crate) has_group_snapshots: bool,
-    /// Tells volumes of this process from those of others, as external-provisioner does.
+    /// The ID of this process that is written into each new PV, as external-provisioner does. The
+    /// ID shows which process has created a volume.
     pub(crate) provisioner_identity: String,
 }
 
-/// Which volumes of the driver this process manages.
+/// The set of the driver's volumes that this process manages.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ManagedScope {
-    /// Those that only this node can use.
+    /// This process manages only the local volumes of one node.
     Node(LocalNode),
-    /// All. With a topology, some nodes cannot use some volumes.
+    /// This process manages all volumes in the cluster. If the driver has a topology, some nodes
+    /// cannot use some volumes.
     Cluster { has_topology: bool },
 }
 
+/// The node whose local volumes this process manages.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct LocalNode {
-    /// Name of the Node object.
+    /// The name of the Node object.
     pub(crate) name: String,
-    /// What volumes on this node can be found by.
+    /// The driver's topology on this node, which the node affinity of the node's PVs selects.
     pub(crate) topology: Topology,
 }
 
@@ -45,7 +49,8 @@ impl DriverInfo {
         self.capabilities.contains(&capability)
     }
 
-    /// None if this process works for the whole cluster.
+    /// Returns the node whose volumes this process manages, or None if it manages the whole
+    /// cluster.
     pub(crate) fn local_node(&self) -> Option<&LocalNode> {
         match &self.scope {
             ManagedScope::Node(node) => Some(node),
@@ -53,19 +58,20 @@ impl DriverInfo {
         }
     }
 
+    /// Returns whether a volume of the driver may be usable on only some nodes.
     pub(crate) fn has_topology(&self) -> bool {
         self.scope != ManagedScope::Cluster { has_topology: false }
     }
 
-    /// Where the volumes of this node can be used.
+    /// Returns the topology of the local node, or None if this process manages the whole cluster.
     pub(crate) fn local_topology(&self) -> Option<&Topology> {
         self.local_node().map(|node| &node.topology)
     }
 
-    /// Labels of objects that are taken care of here.
+    /// Returns the labels that mark an object as managed by this process.
     ///
-    /// external-provisioner puts them on CSIStorageCapacities, with the same values. We put them on
-    /// PersistentVolumes too, so that a node can list its volumes.
+    /// external-provisioner puts the same labels on CSIStorageCapacity objects. We also put them on
+    /// PVs, so that a node can list its own PVs.
     pub(crate) fn ownership_labels(&self) -> BTreeMap<String, String> {
         let manager = self.local_node().map(|node| managed_by_label_value(&node.name));
         BTreeMap::from([
@@ -77,20 +83,22 @@ impl DriverInfo {
         ])
     }
 
-    /// Whether an object has the [ownership labels](Self::ownership_labels) of this process.
+    /// Returns whether `labels` contains this process's [ownership labels](Self::ownership_labels).
     pub(crate) fn matches_ownership_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         labels.get(DRIVER_NAME_LABEL) == Some(&self.name)
             && self.ownership_labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
-    /// The [ownership labels](Self::ownership_labels) as the API server wants them in a query.
+    /// Returns the label selector for objects with the [ownership labels](Self::ownership_labels).
     pub(crate) fn ownership_selector(&self) -> String {
         let labels = self.ownership_labels();
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
     }
 }
 
-/// A label value for a node. Long names are shortened in the same way as by external-provisioner.
+/// Returns the value of the `managed-by` label for a node.
+///
+/// A value that is too long for a label is shortened in the same way as by external-provisioner.
 fn managed_by_label_value(node: &str) -> String {
     let name = format!("{UPSTREAM_MANAGER_NAME}-{node}");
     if name.len() <= MAX_LABEL_VALUE_LENGTH {
@@ -106,13 +114,14 @@ fn managed_by_label_value(node: &str) -> String {
     }
 }
 
+/// Returns the 32-bit FNV-1a hash of a text.
 fn fnv1a(text: &str) -> u32 {
     text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }
 
 #[cfg(test)]
 impl DriverInfo {
-    /// A driver for tests, with volumes that stay on its node.
+    /// Returns a driver for tests that manages the local volumes of `node-1`.
     pub(crate) fn example() -> Self {
         Self {
             name: "loop.csi.internal".into(),
@@ -131,7 +140,7 @@ impl DriverInfo {
 mod tests {
     use super::*;
 
-    /// The values are those of external-provisioner's own test.
+    /// The node names and label values come from a test in external-provisioner.
     #[test]
     fn the_managed_by_label_shortens_long_node_names_as_external_provisioner_does() {
         for (letters, expected) in [

@@ -1,7 +1,7 @@
-//! In-tree migration: translates volumes and StorageClasses from before CSI for the driver that now serves them.
+//! Translates in-tree PVs and StorageClasses for the CSI driver that has replaced their plugin.
 //!
-//! The kubelet translates the same volumes with `k8s.io/csi-translation-lib`, so our results have to match that
-//! library's. `interop/local/test_migration.py` compares the two.
+//! The kubelet translates the same PVs with `k8s.io/csi-translation-lib`, so our results have to
+//! match that library's results. `interop/local/test_migration.py` compares the two.
 
 mod aws;
 mod azure;
@@ -36,12 +36,12 @@ impl InTreePlugin {
         Self::Vsphere,
     ];
 
-    /// The plugin that a CSI driver replaces.
+    /// Returns the in-tree plugin that a CSI driver replaces, if there is one.
     pub(crate) fn from_driver_name(csi_driver_name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.csi_driver_name() == csi_driver_name)
     }
 
-    /// The plugin of a volume's source.
+    /// Returns the in-tree plugin of a PV's volume source, or None for other sources, such as CSI.
     pub(crate) fn from_pv_spec(spec: &PersistentVolumeSpec) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| match kind {
             Self::AwsEbs => spec.aws_elastic_block_store.is_some(),
@@ -54,7 +54,7 @@ impl InTreePlugin {
         })
     }
 
-    /// The plugin's name, as in the `provisioner` of a StorageClass.
+    /// Returns the plugin's name, as it appears in the `provisioner` field of a StorageClass.
     pub(crate) fn plugin_name(self) -> &'static str {
         match self {
             Self::AwsEbs => "kubernetes.io/aws-ebs",
@@ -67,7 +67,9 @@ impl InTreePlugin {
         }
     }
 
-    /// Fails for a plugin that we cannot translate, with the same message as the translations.
+    /// Checks that we can translate this plugin's objects.
+    ///
+    /// The error is the same message that the translation functions return.
     pub(crate) fn check_supported(self) -> Result<(), String> {
         match self {
             Self::AwsEbs | Self::GcePd | Self::AzureDisk => Ok(()),
@@ -75,7 +77,9 @@ impl InTreePlugin {
         }
     }
 
-    /// Translates the parameters and allowed topologies of a class. Its `provisioner` stays the plugin's name.
+    /// Translates the parameters and allowed topologies of an in-tree StorageClass for the driver.
+    ///
+    /// The `provisioner` field keeps the name of the in-tree plugin.
     pub(crate) fn storage_class_to_csi(
         self,
         mut class: StorageClass,
@@ -93,7 +97,9 @@ impl InTreePlugin {
         Ok(class)
     }
 
-    /// Turns an in-tree volume into a CSI volume, for calls to the driver. The result must not be written back.
+    /// Translates an in-tree PV into a CSI PV, for calls to the driver.
+    ///
+    /// The result must not be written back to the API server.
     pub(crate) fn pv_to_csi(
         self,
         mut volume: PersistentVolume,
@@ -111,9 +117,10 @@ impl InTreePlugin {
         Ok(volume)
     }
 
-    /// Turns a new CSI volume into the in-tree volume that is stored for a class of this plugin.
+    /// Translates a new CSI PV into the in-tree PV that is stored for an in-tree StorageClass.
     ///
-    /// Secret references and most attributes are lost, because in-tree sources have no fields for them.
+    /// Secret references and most attributes are lost, because in-tree sources have no fields for
+    /// them.
     pub(crate) fn pv_from_csi(
         self,
         mut volume: PersistentVolume,
@@ -133,7 +140,9 @@ impl InTreePlugin {
         Ok(volume)
     }
 
-    /// Completes the handle of a translated volume from the ID of its node, so that it matches ListVolumes.
+    /// Fills in the missing parts of a translated volume handle from the ID of the volume's node.
+    ///
+    /// The completed handle matches the volume ID that ListVolumes returns.
     pub(crate) fn repair_handle(self, handle: &str, node_id: &str) -> Result<String, String> {
         self.check_supported()?;
         check_handle_not_empty(handle)?;
@@ -143,6 +152,7 @@ impl InTreePlugin {
         }
     }
 
+    /// Returns the name of the CSI driver that replaces this plugin.
     fn csi_driver_name(self) -> &'static str {
         match self {
             Self::AwsEbs => "ebs.csi.aws.com",
@@ -155,6 +165,7 @@ impl InTreePlugin {
         }
     }
 
+    /// Returns the error message for a plugin whose objects we cannot translate.
     fn unsupported_error(self) -> String {
         format!(
             "in-tree volumes of {} are not supported; keep the upstream sidecar for them",
@@ -167,7 +178,10 @@ fn check_handle_not_empty(handle: &str) -> Result<(), String> {
     if handle.is_empty() { Err("the volume ID is empty".into()) } else { Ok(()) }
 }
 
-/// Moves `fsType` to the parameter that the provisioner keeps from the driver. If a class has both, that one wins.
+/// Renames the StorageClass parameter `fsType` to `csi.storage.k8s.io/fstype`, which the
+/// provisioner does not pass to the driver.
+///
+/// If the StorageClass has both parameters, `csi.storage.k8s.io/fstype` keeps its value.
 fn move_fs_type_to_csi_parameter(class: &mut StorageClass) {
     if let Some(parameters) = &mut class.parameters
         && let Some((_, fs_type)) =
@@ -190,6 +204,8 @@ mod tests {
     const EBS_ZONE: &str = "topology.ebs.csi.aws.com/zone";
     const GKE_ZONE: &str = "topology.gke.io/zone";
 
+    /// Builds a StorageClass with parameters, and optionally with one allowed topology that
+    /// consists of a label key and its values.
     fn storage_class(parameters: Value, allowed: Option<(&str, &[&str])>) -> StorageClass {
         let allowed = allowed.map(
             |(key, values)| json!([{"matchLabelExpressions": [{"key": key, "values": values}]}]),
@@ -197,10 +213,12 @@ mod tests {
         from_value(json!({"parameters": parameters, "allowedTopologies": allowed})).unwrap()
     }
 
+    /// Builds a PV from its labels and its spec.
     fn pv_with(labels: Value, spec: Value) -> PersistentVolume {
         from_value(json!({"metadata": {"labels": labels}, "spec": spec})).unwrap()
     }
 
+    /// Builds a node affinity with one term, which requires each label to have one of its values.
     fn node_affinity(labels: &[(&str, &[&str])]) -> Value {
         let all: Value = labels
             .iter()

@@ -1,6 +1,8 @@
-//! Decides whether an object is ours. No other file compares names of drivers or nodes for that.
+//! Decides whether this process manages a Kubernetes object.
 //!
-//! A PV belongs to the node that its affinity selects, so each node watches all PVs, as
+//! No other file compares the names of drivers or nodes for this purpose.
+//!
+//! A PV belongs to the node that its node affinity selects. Each node therefore watches all PVs, as
 //! external-provisioner does.
 
 use csi_proto::csi::v1::Topology;
@@ -17,20 +19,21 @@ use crate::api::well_known_names::{
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 
-/// Who manages an object.
+/// The process that is responsible for a Kubernetes object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectOwner {
-    /// This process.
     ThisProcess,
-    /// This driver, on a node that the object does not name.
+    /// The object belongs to this driver, but does not say which node manages it.
     UnspecifiedNode,
-    /// This driver, on another node.
+    /// The object belongs to this driver, and the process on another node manages it.
     OtherNode,
     OtherDriver,
 }
 
 impl DriverInfo {
-    /// Who creates the volume of a claim. None if Kubernetes has not asked any driver.
+    /// Returns the process that has to create the volume for a PVC.
+    ///
+    /// Returns None if Kubernetes has not assigned the PVC to any provisioner.
     pub(crate) fn owner_of_pvc(&self, claim: &PersistentVolumeClaim) -> Option<ObjectOwner> {
         let annotations = claim.annotations();
         let provisioner = PROVISIONER_ANNOTATIONS.iter().find_map(|key| annotations.get(*key))?;
@@ -42,6 +45,7 @@ impl DriverInfo {
         ))
     }
 
+    /// Returns the process that manages a PV, based on the PV's driver and node affinity.
     pub(crate) fn owner_of_pv(&self, volume: &PersistentVolume) -> ObjectOwner {
         let Some(spec) = &volume.spec else { return ObjectOwner::OtherDriver };
         let is_migrated =
@@ -57,7 +61,9 @@ impl DriverInfo {
         }
     }
 
-    /// Whether a PV may refer to a volume that this process manages. A handwritten PV can select our
+    /// Returns whether a PV may refer to a volume that this process manages.
+    ///
+    /// This accepts more PVs than [`Self::owner_of_pv`], because a handwritten PV can select this
     /// node by labels that are not in the driver's topology.
     pub(crate) fn may_manage_pv(&self, volume: &PersistentVolume) -> bool {
         let excludes_us = |requirement: &NodeSelectorRequirement| {
@@ -77,7 +83,8 @@ impl DriverInfo {
             })
     }
 
-    /// Whether a volume is ours, and no other provisioner has made it.
+    /// Returns whether this process may delete a PV's volume: it manages the PV, and no other
+    /// provisioner has created the PV.
     pub(crate) fn may_delete_pv(&self, volume: &PersistentVolume) -> bool {
         let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
         let is_made_here = match volume.annotations().get(PROVISIONED_BY_ANNOTATION) {
@@ -90,7 +97,9 @@ impl DriverInfo {
         is_made_here && self.owner_of_pv(volume) == ObjectOwner::ThisProcess
     }
 
-    /// Who manages the content of a snapshot, which names a `driver`.
+    /// Returns the process that manages a VolumeSnapshotContent or VolumeGroupSnapshotContent.
+    ///
+    /// `driver_name` is the object's `spec.driver`.
     pub(crate) fn owner_of_snapshot_content(
         &self,
         driver: &str,
@@ -99,33 +108,38 @@ impl DriverInfo {
         self.owner_by_node_name(driver == self.name, content.labels().get(MANAGED_BY_LABEL))
     }
 
+    /// Returns whether a StorageClass names this driver, or the in-tree plugin that it replaces.
     pub(crate) fn owns_storage_class(&self, class: &StorageClass) -> bool {
         class.provisioner == self.name || self.in_tree_plugin_named(&class.provisioner).is_some()
     }
 
+    /// Returns whether a VolumeAttachment names this driver as its attacher.
     pub(crate) fn owns_attachment(&self, attachment: &VolumeAttachment) -> bool {
         attachment.spec.attacher == self.name
     }
 
-    /// What the kubelet of a node has registered of this driver.
+    /// Returns this driver's entry in a CSINode, or None if the node's kubelet has not registered
+    /// the driver.
     pub(crate) fn csi_node_entry<'a>(&self, node: &'a CSINode) -> Option<&'a CSINodeDriver> {
         node.spec.drivers.iter().find(|it| it.name == self.name)
     }
 
-    /// The in-tree plugin whose volumes this driver serves.
+    /// Returns the in-tree plugin that this driver replaces, if there is one.
     pub(crate) fn in_tree_plugin(&self) -> Option<InTreePlugin> {
         InTreePlugin::from_driver_name(&self.name)
     }
 
-    /// The same, if it has this name.
+    /// Returns the in-tree plugin that this driver replaces, if the plugin has the given name.
     pub(crate) fn in_tree_plugin_named(&self, plugin: &str) -> Option<InTreePlugin> {
         self.in_tree_plugin().filter(|it| it.plugin_name() == plugin)
     }
 
+    /// Returns whether the `migrated-to` annotation of a PVC or PV names this driver.
     fn is_migrated_to_driver(&self, object: &impl ResourceExt) -> bool {
         object.annotations().get(MIGRATED_TO_ANNOTATION) == Some(&self.name)
     }
 
+    /// Returns the process that manages an object, given the node that the object names, if any.
     fn owner_by_node_name(&self, is_this_driver: bool, node: Option<&String>) -> ObjectOwner {
         match (self.local_node(), node) {
             _ if !is_this_driver => ObjectOwner::OtherDriver,
@@ -137,7 +151,7 @@ impl DriverInfo {
     }
 }
 
-/// Whether a volume with a node affinity can be used in a topology segment.
+/// Returns whether the node affinity of a PV allows the volume to be used in a topology segment.
 pub(crate) fn affinity_matches(nodes: &NodeSelector, segment: &Topology) -> bool {
     let is_met = |NodeSelectorRequirement { key, operator, values }: &NodeSelectorRequirement| {
         // Volumes have no other operators. What is not understood is not ours.
@@ -162,6 +176,8 @@ mod tests {
 
     const DRIVER_NAME: &str = "loop.csi.internal";
 
+    /// Parses a JSON object according to its `kind`, and returns the process that manages it. An
+    /// unknown kind is treated as a VolumeSnapshotContent.
     fn owner_of_object(driver: &DriverInfo, object: Value) -> ObjectOwner {
         let of = |is_ours| if is_ours { ThisProcess } else { OtherDriver };
         match object["kind"].as_str().unwrap() {

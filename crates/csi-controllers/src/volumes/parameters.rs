@@ -1,18 +1,21 @@
-//! The parameters that a driver gets from a class.
+//! Separates the class parameters that are for the driver from the ones that are for Kubernetes.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::api::object_id::ObjectKey;
 use crate::api::well_known_names::RESERVED_PARAMETER_PREFIX;
 
-/// Names of the claim and volume, passed as parameters with `--extra-create-metadata`.
+/// Returns the parameters that tell the driver the names of the PVC, its namespace and the PV.
+///
+/// The driver gets them with `--extra-create-metadata` or `--extra-modify-metadata`.
 pub(crate) fn extra_metadata_parameters(claim: &ObjectKey, volume: &str) -> [(String, String); 3] {
     let names =
         [("pvc/name", &*claim.name), ("pvc/namespace", &claim.namespace), ("pv/name", volume)];
     names.map(|(key, name)| (format!("{RESERVED_PARAMETER_PREFIX}{key}"), name.to_owned()))
 }
 
-/// The parameters of a class without those that are for Kubernetes.
+/// Returns the parameters of a StorageClass or snapshot class, except for the reserved parameters
+/// that start with `csi.storage.k8s.io/`.
 pub(crate) fn parameters_for_driver<'a>(
     parameters: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> HashMap<String, String> {
@@ -20,8 +23,11 @@ pub(crate) fn parameters_for_driver<'a>(
     own.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-/// Finds a parameter for Kubernetes that neither is a `plain` one, nor names one of some `secrets`.
-/// With a typing error there, a volume would lack its secret.
+/// Returns the first unknown parameter that starts with `csi.storage.k8s.io/`.
+///
+/// After that prefix, a known parameter is one of `known_names`, or one of `secret_purposes`
+/// followed by `-secret-name` or `-secret-namespace`. Without this check, a typing error would
+/// leave a volume without its Secret.
 pub(crate) fn find_unknown_parameter<'a>(
     parameters: &'a BTreeMap<String, String>,
     plain: &[&str],

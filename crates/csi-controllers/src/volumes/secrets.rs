@@ -1,4 +1,8 @@
-//! Secrets that a driver needs for its calls. A StorageClass names them, often with placeholders.
+//! Finds and reads the Secrets that the driver needs for its calls.
+//!
+//! A StorageClass or snapshot class names each Secret with two parameters, which can contain
+//! placeholders such as `${pvc.name}`. The author of a PVC chooses its name and annotations, so
+//! those placeholders are not allowed in the namespace of a Secret.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,10 +18,11 @@ use crate::volumes::parameters::find_unknown_parameter;
 const MAX_NAMESPACE_LENGTH: usize = 63;
 const MAX_SECRET_NAME_LENGTH: usize = 253;
 
-/// The secrets of a volume, by what they are for.
+/// The references to a volume's Secrets, one for each kind of CSI call.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct VolumeSecretRefs {
+    /// The Secret for CreateVolume and DeleteVolume.
     pub(crate) provisioner: Option<SecretReference>,
     pub(crate) controller_publish: Option<SecretReference>,
     pub(crate) controller_expand: Option<SecretReference>,
@@ -27,8 +32,9 @@ pub(crate) struct VolumeSecretRefs {
     pub(crate) node_expand: Option<SecretReference>,
 }
 
-/// What placeholders stand for. People who write claims choose their names and annotations, but not
-/// their namespace.
+/// The values for placeholders such as `${pvc.name}` in the Secret parameters of a StorageClass.
+///
+/// The author of a PVC can choose its name and annotations, but not its namespace.
 pub(crate) struct PlaceholderValues<'a> {
     pub(crate) pv_name: &'a str,
     pub(crate) pvc_namespace: &'a str,
@@ -37,7 +43,9 @@ pub(crate) struct PlaceholderValues<'a> {
 }
 
 impl VolumeSecretRefs {
-    /// Reads the parameters of a StorageClass.
+    /// Builds the Secret references from the parameters of a StorageClass.
+    ///
+    /// Fails if a reserved parameter is unknown, or if a reference is incomplete or invalid.
     pub(crate) fn from_parameters(
         parameters: &BTreeMap<String, String>,
         values: &PlaceholderValues<'_>,
@@ -73,7 +81,7 @@ impl VolumeSecretRefs {
     }
 }
 
-/// The secret with which a volume is created and deleted, from the parameters of its class.
+/// Returns the Secret for CreateVolume and DeleteVolume that the parameters of a StorageClass name.
 pub(crate) fn provisioner_secret_ref(
     parameters: &BTreeMap<String, String>,
     values: &PlaceholderValues<'_>,
@@ -81,7 +89,9 @@ pub(crate) fn provisioner_secret_ref(
     secret_ref_for_purpose(parameters, "provisioner", Some("csiProvisionerSecret"), values)
 }
 
-/// The secret that two annotations name.
+/// Returns the Secret whose name and namespace are stored in two annotations of an object.
+///
+/// Returns None if either annotation is missing or empty.
 pub(crate) fn secret_ref_from_annotations(
     object: &impl ResourceExt,
     keys: [&str; 2],
@@ -91,7 +101,9 @@ pub(crate) fn secret_ref_from_annotations(
     Some(SecretReference { name: Some(name?), namespace: Some(namespace?) })
 }
 
-/// Reads a secret. They are never kept.
+/// Reads the data of a Secret from the API server. Secrets are never cached.
+///
+/// Returns an empty map if `reference` is None or incomplete.
 pub(crate) async fn read_secret(
     client: &Client,
     reference: Option<&SecretReference>,
@@ -113,7 +125,10 @@ pub(crate) async fn read_secret(
     .collect()
 }
 
-/// The secret for one purpose, or else the one for all.
+/// Returns the Secret that a StorageClass names for one purpose, such as `node-stage`, or else the
+/// StorageClass's default Secret for all purposes.
+///
+/// `deprecated_prefix` is the start of the older parameter names, such as `csiNodeStageSecret`.
 fn secret_ref_for_purpose(
     parameters: &BTreeMap<String, String>,
     purpose: &str,
@@ -158,7 +173,10 @@ fn secret_ref_for_purpose(
     .map(Some)
 }
 
-/// The secret with which a driver looks for a snapshot or a group, from the parameters of its class.
+/// Returns the Secret for looking up an existing snapshot or group snapshot, as the parameters of a
+/// snapshot class name it.
+///
+/// The parameters can contain one placeholder, which stands for the name of the content object.
 pub(crate) fn snapshot_lookup_secret_ref(
     parameters: &BTreeMap<String, String>,
     purpose: &str,
@@ -172,6 +190,9 @@ pub(crate) fn snapshot_lookup_secret_ref(
         .map(Some)
 }
 
+/// Returns the values of the two parameters that hold the name and namespace of a Secret.
+///
+/// Returns None if both parameters are missing, and fails if only one is missing.
 fn find_secret_templates(
     parameters: &BTreeMap<String, String>,
     keys: [String; 2],
@@ -183,6 +204,7 @@ fn find_secret_templates(
     }
 }
 
+/// Builds a reference to a Secret. Fails if the name or namespace is not valid in Kubernetes.
 fn validated_secret_ref(name: String, namespace: String) -> Result<SecretReference, String> {
     if !is_dns_label(&namespace) || namespace.len() > MAX_NAMESPACE_LENGTH {
         return Err(format!("invalid namespace {namespace:?} of a secret"));
@@ -193,7 +215,7 @@ fn validated_secret_ref(name: String, namespace: String) -> Result<SecretReferen
     Ok(SecretReference { name: Some(name), namespace: Some(namespace) })
 }
 
-/// Replaces `${key}` and `$key`.
+/// Replaces each `${key}` and `$key` in a template with its value. Fails for an unknown key.
 fn expand_placeholders<'a>(
     template: &str,
     value: impl Fn(&str) -> Option<&'a str>,
@@ -218,7 +240,9 @@ fn expand_placeholders<'a>(
     Ok(text + rest)
 }
 
-/// Whether the API server takes a text as a namespace, or as a part of a name.
+/// Returns whether a text has the form of a DNS label. The length is not checked.
+///
+/// Kubernetes requires this form for a namespace, and for each dot-separated part of a name.
 fn is_dns_label(text: &str) -> bool {
     let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let (first, last) = (text.bytes().next(), text.bytes().next_back());
@@ -233,6 +257,8 @@ mod tests {
 
     use super::*;
 
+    /// Resolves the provisioner Secret in StorageClass parameters for an example PVC, and returns
+    /// the Secret as `namespace/name`.
     fn provisioner_secret_of(parameters: Value) -> Result<String, String> {
         let annotations = [("acme.io/secret".to_owned(), "gold".to_owned())].into();
         let values = PlaceholderValues {
@@ -246,7 +272,7 @@ mod tests {
         Ok(format!("{}/{}", secret.namespace.unwrap_or_default(), secret.name.unwrap_or_default()))
     }
 
-    /// Most values are those of external-provisioner's own test.
+    /// Most of the parameters come from a test in external-provisioner.
     #[test]
     fn storage_class_parameters_resolve_to_a_secret_and_invalid_parameters_are_rejected() {
         let name = "csi.storage.k8s.io/provisioner-secret-name";

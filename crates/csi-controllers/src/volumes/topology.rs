@@ -1,4 +1,8 @@
-//! Where a new volume may be, if the controllers work for the whole cluster.
+//! Chooses the topology requirements of a new volume, if one process manages the whole cluster.
+//!
+//! The requirements depend on the PVC's selected node, the allowed topologies of the StorageClass,
+//! and the topologies of the nodes on which the driver is registered. [`NodeLocationCache`] reads
+//! those topologies from the Node and CSINode objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,16 +24,19 @@ use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::volumes::driver_info::DriverInfo;
 
-/// Many claims often come together, and nodes seldom change.
+/// How long the topologies of the nodes are cached. PVCs often come in bursts, and nodes seldom
+/// change.
 const NODE_CACHE_MAX_AGE: Duration = Duration::from_secs(10);
 
-/// Labels that a place has in common with a node.
+/// One topology, such as a zone or a rack, described by the labels that its nodes share.
 type TopologySegments = BTreeMap<String, String>;
 
-/// Places from which the driver may choose, and in which order.
+/// The topologies in which the driver may create a volume, and the order of preference.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct AccessibilityRequirements {
+    /// The topologies from which the driver may choose. CSI calls them `requisite`.
     allowed: Vec<TopologySegments>,
+    /// The allowed topologies in the order in which the driver should try them.
     preferred: Vec<TopologySegments>,
 }
 
@@ -42,17 +49,20 @@ impl From<&AccessibilityRequirements> for TopologyRequirement {
     }
 }
 
-/// A node on which the driver runs.
+/// The topology keys and labels of one node.
 #[derive(Clone, Debug)]
 struct NodeLocation {
     node: String,
-    /// Which labels say where it is, as the driver has registered them.
+    /// The topology keys that the driver has registered in the node's CSINode.
     keys: BTreeSet<String>,
+    /// The labels of the node that have one of the topology keys.
     labels: BTreeMap<String, String>,
 }
 
 impl NodeLocation {
-    /// Its place by these keys. None if the driver has not registered them all here.
+    /// Returns the node's labels for the given topology keys.
+    ///
+    /// Returns None if the driver has not registered a key on this node, or if a label is missing.
     fn segments_for_keys(&self, keys: &BTreeSet<String>) -> Option<TopologySegments> {
         if !keys.is_subset(&self.keys) {
             return None;
@@ -61,24 +71,31 @@ impl NodeLocation {
     }
 }
 
-/// Some drivers declare a topology and have none by default. Their charts set such a flag.
+/// The advice in the error for a driver that has registered no topology.
+///
+/// Some drivers declare the topology capability, but report no topology by default. Their Helm
+/// charts set this flag.
 const NO_TOPOLOGY_HINT: &str = "if it never reports one, set --feature-gates=Topology=false";
 
-/// What a volume is for.
+/// The inputs from a PVC, its StorageClass and the flags that decide the topology of a new volume.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TopologyRequest<'a> {
     pub(crate) pvc_name: &'a str,
-    /// The node that the scheduler has chosen.
+    /// The node that the scheduler has selected for the PVC.
     pub(crate) selected_node: Option<&'a str>,
+    /// The `allowedTopologies` of the StorageClass. An empty list allows all topologies.
     pub(crate) allowed_topologies: &'a [TopologySelectorTerm],
-    /// Only where the node is.
+    /// Whether only the topology of the selected node is allowed (`--strict-topology`).
     pub(crate) is_strict: bool,
-    /// For claims without a node, send the topology of the whole cluster.
+    /// Whether the request for a PVC without a selected node lists all topologies of the cluster
+    /// (`--immediate-topology`).
     pub(crate) uses_immediate_topology: bool,
 }
 
 impl TopologyRequest<'_> {
-    /// Chooses the places. None if they do not matter.
+    /// Computes the topology requirements of the new volume, given the locations of the nodes.
+    ///
+    /// Returns None if CreateVolume needs no topology requirements.
     fn requirements_among(
         self,
         locations: &[NodeLocation],
@@ -146,7 +163,7 @@ impl TopologyRequest<'_> {
     }
 }
 
-/// Fails unless a class allows volumes on the node with this topology.
+/// Checks that the allowed topologies of a StorageClass permit volumes on a node.
 pub(crate) fn check_allowed_topologies(
     class: &StorageClass,
     node: &Topology,
@@ -163,11 +180,12 @@ pub(crate) fn check_allowed_topologies(
     Err("the StorageClass does not allow volumes on this node".to_owned())
 }
 
+/// Returns whether a node is in a topology, which means that the node has all of its labels.
 fn topology_contains_node(place: &TopologySegments, node: &TopologySegments) -> bool {
     place.iter().all(|(key, value)| node.get(key) == Some(value))
 }
 
-/// Each combination of the values that a StorageClass allows.
+/// Expands one term of a StorageClass's allowed topologies into all combinations of its values.
 fn topologies_of_term(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
     let expressions = term.match_label_expressions.iter().flatten();
     let all = expressions.fold(vec![TopologySegments::new()], |places, expression| {
@@ -184,10 +202,11 @@ fn topologies_of_term(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
     all.into_iter().filter(|place| !place.is_empty()).collect()
 }
 
-/// A number by which the volumes of a StatefulSet get different places, and those of one pod the same.
+/// Hashes the name of a PVC to choose its preferred topology, as external-provisioner does.
 ///
-/// Their claims are called `claim-set-0`, `claim-set-1` and so on. external-provisioner has the same
-/// numbers.
+/// The PVCs of a StatefulSet are named `TEMPLATE-SET-ORDINAL`, such as `data-web-1`. The hash
+/// ignores the template and adds the ordinal. So the PVCs of one pod prefer the same topology, and
+/// the pods are spread over different topologies.
 fn spreading_hash(claim: &str) -> u32 {
     let numbered =
         claim.rsplit_once('-').and_then(|(set, number)| Some((set, number.parse().ok()?)));
@@ -202,7 +221,7 @@ fn spreading_hash(claim: &str) -> u32 {
     hash.wrapping_add(number)
 }
 
-/// Where the driver runs, as the API server says.
+/// A short-lived cache of the topologies of all nodes, read from the Node and CSINode objects.
 #[derive(Default)]
 pub(crate) struct NodeLocationCache {
     known: Mutex<Option<(Instant, Arc<[NodeLocation]>)>>,
@@ -210,12 +229,12 @@ pub(crate) struct NodeLocationCache {
 }
 
 impl NodeLocationCache {
-    /// Asks the API server again the next time.
+    /// Makes the next lookup read the nodes from the API server again.
     pub(crate) fn invalidate(&self) {
         self.are_old.store(true, Ordering::Relaxed);
     }
 
-    /// Each place where the driver runs, once.
+    /// Returns the distinct topologies of all nodes on which the driver is registered.
     pub(crate) async fn all_topologies(
         &self,
         client: &Client,
@@ -227,14 +246,18 @@ impl NodeLocationCache {
         Ok(places.into_iter().map(|segments| Topology { segments }).collect())
     }
 
-    /// Whether a CSINode says nothing new.
+    /// Returns whether the cache already has a CSINode's node, with the same topology keys.
+    ///
+    /// Returns false while the cache is empty or locked.
     pub(crate) fn is_csi_node_unchanged(&self, node: &CSINode, driver: &DriverInfo) -> bool {
         let (new, known) = (node_location(None, node, driver), self.known.try_lock());
         let mut all = known.iter().flat_map(|it| it.iter()).flat_map(|(_, all)| all.iter());
         all.any(|it| Some(&it.node) == node.metadata.name.as_ref() && it.keys == new.keys)
     }
 
-    /// Chooses the places of a volume. None if they do not matter.
+    /// Chooses the topology requirements of a new volume, and reads the nodes if necessary.
+    ///
+    /// Returns None if CreateVolume needs no topology requirements.
     pub(crate) async fn choose_requirements(
         &self,
         client: &Client,
@@ -262,6 +285,7 @@ impl NodeLocationCache {
         Ok(request.requirements_among(&self.all_locations(client, driver).await?)?)
     }
 
+    /// Returns the locations of all nodes, from the cache or else from the API server.
     async fn all_locations(
         &self,
         client: &Client,
@@ -294,6 +318,7 @@ impl NodeLocationCache {
     }
 }
 
+/// Builds the location of a node from its labels and the driver's topology keys in its CSINode.
 fn node_location(
     labels: Option<TopologySegments>,
     drivers: &CSINode,
@@ -316,7 +341,8 @@ mod tests {
 
     use super::*;
 
-    /// Nodes as `name zone rack`. A dash says that the driver does not use the label.
+    /// Parses descriptions of nodes in the form `name zone rack`. A dash means that the driver does
+    /// not use that label on the node.
     fn parse_locations(nodes: &[&str]) -> Vec<NodeLocation> {
         let location = |text: &&str| {
             let words: Vec<_> = text.split(' ').collect();
@@ -330,12 +356,15 @@ mod tests {
         nodes.iter().map(location).collect()
     }
 
+    /// Formats each topology as `zone/rack`, and separates the topologies with spaces.
     fn format_topologies(places: &[TopologySegments]) -> String {
         let place =
             |it: &TopologySegments| it.values().rev().cloned().collect::<Vec<_>>().join("/");
         places.iter().map(place).collect::<Vec<_>>().join(" ")
     }
 
+    /// Chooses the topology requirements for an example PVC, and describes them as
+    /// `ALLOWED, first PREFERRED`.
     fn describe_requirements(
         node: Option<&str>,
         allowed: Value,

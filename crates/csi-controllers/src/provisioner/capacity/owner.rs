@@ -1,4 +1,4 @@
-//! What CSIStorageCapacities belong to, so that Kubernetes deletes them together with it.
+//! Finds the owner for the CSIStorageCapacity objects, so that Kubernetes deletes them with it.
 
 use std::time::Duration;
 
@@ -11,10 +11,14 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::config::resolved::ResolvedConfig;
 
+/// The delay between attempts to find the owner while the API server is unavailable.
 const API_SERVER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Finds the object that is some levels above a pod: 1 for its StatefulSet or ReplicaSet, 2 for the
-/// Deployment. Without a number, it is the pod, if its UID is known.
+/// Returns the owner reference for the CSIStorageCapacity objects, or None if they get no owner.
+///
+/// The configured level says how far above the driver's pod the owner is: 0 is the pod, 1 is its
+/// StatefulSet or ReplicaSet, and 2 is the Deployment. Without a level, the owner is the pod, if
+/// the pod's UID is known.
 pub(super) async fn find_owner(
     client: &Client,
     namespace: &str,
@@ -41,7 +45,9 @@ pub(super) async fn find_owner(
     }
 }
 
-/// The pod of the driver. Its UID is empty if it is not set.
+/// Returns an owner reference to the driver's pod, or None if the pod's name is not configured.
+///
+/// The UID in the reference is empty if the pod's UID is not configured.
 fn pod_reference(config: &ResolvedConfig) -> Option<OwnerReference> {
     Some(OwnerReference {
         api_version: "v1".to_owned(),
@@ -53,6 +59,8 @@ fn pod_reference(config: &ResolvedConfig) -> Option<OwnerReference> {
     })
 }
 
+/// Follows the controller references upwards from an object, and returns the owner that is `levels`
+/// steps above it. Returns None if an object on the way has no controller.
 async fn find_ancestor(
     client: &Client,
     namespace: &str,
@@ -72,6 +80,7 @@ async fn find_ancestor(
     Ok(Some(owner))
 }
 
+/// Reads the object that an owner reference points to.
 async fn read_referenced_object(
     client: &Client,
     namespace: &str,

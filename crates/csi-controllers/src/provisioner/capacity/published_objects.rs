@@ -1,4 +1,4 @@
-//! Writes CSIStorageCapacities, and remembers just enough of each to know when that is needed.
+//! Writes CSIStorageCapacity objects, and remembers enough about each to skip needless writes.
 
 use std::collections::BTreeMap;
 
@@ -18,15 +18,18 @@ use crate::volumes::driver_info::DriverInfo;
 /// What one object is about: a StorageClass, and the labels of a topology segment.
 pub(super) type CapacityKey = (String, Vec<(String, String)>);
 
+/// The CSIStorageCapacity objects of this process, as they were last read or written.
 pub(super) struct PublishedCapacities<'a> {
     api: &'a Api<CSIStorageCapacity>,
     driver: &'a DriverInfo,
+    /// The owner reference that each object gets. If it is None, objects keep their current owner.
     owner: Option<&'a OwnerReference>,
     known: BTreeMap<CapacityKey, PublishedCapacity>,
     /// Names of objects that have to go.
     stale: Vec<String>,
 }
 
+/// The fields of one CSIStorageCapacity object that decide whether it needs an update.
 struct PublishedCapacity {
     name: String,
     version: Option<String>,
@@ -36,7 +39,9 @@ struct PublishedCapacity {
 }
 
 impl<'a> PublishedCapacities<'a> {
-    /// Reads the objects of this driver or node. Without an `owner`, they keep the one that they have.
+    /// Lists the CSIStorageCapacity objects that have this process's ownership labels.
+    ///
+    /// If `owner` is None, the objects keep their current owner.
     pub(super) async fn read_from_api(
         api: &'a Api<CSIStorageCapacity>,
         driver: &'a DriverInfo,
@@ -55,18 +60,19 @@ impl<'a> PublishedCapacities<'a> {
         Ok(objects)
     }
 
+    /// Returns whether a CSIStorageCapacity object exists for a StorageClass and topology segment.
     pub(super) fn contains(&self, subject: &CapacityKey) -> bool {
         self.known.contains_key(subject)
     }
 
-    /// Whether there are exactly the objects that we know, in the same versions.
+    /// Returns whether the watch shows exactly the recorded objects, in the same resource versions.
     pub(super) fn matches_watch(&self, versions: &WatchIndex<String>) -> bool {
         versions.is_complete()
             && versions.values().len() == self.known.len()
             && self.known.values().all(|it| versions.get(&it.name) == it.version)
     }
 
-    /// Deletes all others.
+    /// Deletes all duplicate CSIStorageCapacity objects, and all objects that `is_wanted` rejects.
     pub(super) async fn delete_unwanted(
         &mut self,
         is_wanted: impl Fn(&CapacityKey) -> bool,
@@ -78,6 +84,7 @@ impl<'a> PublishedCapacities<'a> {
         Ok(())
     }
 
+    /// Creates or updates the CSIStorageCapacity object for a key, unless it is already up to date.
     pub(super) async fn publish(
         &mut self,
         subject: &CapacityKey,
@@ -106,6 +113,7 @@ impl<'a> PublishedCapacities<'a> {
         Ok(())
     }
 
+    /// Builds a CSIStorageCapacity object for a key, without sizes and without an owner.
     fn new_object(&self, (storage_class_name, labels): CapacityKey) -> CSIStorageCapacity {
         let match_labels = Some(labels.into_iter().collect());
         CSIStorageCapacity {
@@ -120,7 +128,7 @@ impl<'a> PublishedCapacities<'a> {
         }
     }
 
-    /// Returns what was known about the same subject.
+    /// Records a CSIStorageCapacity object, and returns the earlier record with the same key.
     fn record_object(&mut self, object: CSIStorageCapacity) -> Option<PublishedCapacity> {
         let known = PublishedCapacity {
             name: object.name_any(),

@@ -1,7 +1,17 @@
-//! Calls CreateVolume, and acts on its response.
+//! Calls CreateVolume, and acts on the driver's response.
 //!
-//! If a local clone or restore fits neither on its node nor on the source's node, the PVC waits with an
-//! event. With `--node-deployment`, the PVC returns to the scheduler instead.
+//! The request is recorded as unfinished before the call. It ends in one of these ways:
+//!
+//! - The volume gets its PV, or already has one.
+//! - The driver returns a final error, so no volume exists. The PVC is retried, moves to the node
+//!   of its source, or goes back to the scheduler.
+//! - The PVC cannot use the volume. The volume is deleted only if it certainly never had a PV,
+//!   because only then can no pod have written to it. Otherwise a possible leak is reported.
+//!
+//! After any other failure, the request stays unfinished, and [`retry`](super::retry) continues.
+//!
+//! If a local clone or restore fits neither on its node nor on the source's node, the PVC waits
+//! with an event. With `--node-deployment`, the PVC goes back to the scheduler instead.
 
 use std::sync::Arc;
 
@@ -24,7 +34,10 @@ use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::{csi_conversion, secrets};
 
 impl PvcReconciler {
-    /// Returns whether the PVC has a new volume. Otherwise another node takes care of it.
+    /// Records a request as unfinished, calls CreateVolume, and creates the PV.
+    ///
+    /// Returns true if a new PV was created. Returns false if the request has ended without a new
+    /// PV, for example because the PVC has moved to another node.
     pub(super) async fn create_volume(
         &self,
         request: &Arc<ProvisioningRequest>,
@@ -55,8 +68,10 @@ impl PvcReconciler {
         }
     }
 
-    /// Decides where to try again. Fails unless the PVC has moved to the node of its source, or no
-    /// longer needs this volume.
+    /// Handles an error from CreateVolume, and decides on which node the PVC is tried next.
+    ///
+    /// Succeeds only if the PVC has moved to the node of its source, or no longer needs this
+    /// volume. Otherwise returns the error for the user.
     async fn handle_create_error(
         &self,
         request: &ProvisioningRequest,
@@ -134,7 +149,11 @@ impl PvcReconciler {
         }
     }
 
-    /// Saves a new volume in the API server, where Kubernetes binds it to the PVC.
+    /// Creates the PV for a volume that the driver has returned, and ends the request. Kubernetes
+    /// then binds the PV to the PVC.
+    ///
+    /// Returns whether a new PV was created. No PV is created if the PVC already has a PV, or if
+    /// the PV would endanger the data of another PV.
     pub(super) async fn save_as_pv(
         &self,
         request: &Arc<ProvisioningRequest>,
@@ -202,6 +221,9 @@ impl PvcReconciler {
         Ok(true)
     }
 
+    /// Builds the PV for a new volume, as an in-tree PV if the StorageClass names an in-tree
+    /// plugin.
+    ///
     /// Fails if the PVC cannot use the volume.
     fn build_pv(
         &self,
@@ -218,7 +240,10 @@ impl PvcReconciler {
         Ok(Box::new(volume))
     }
 
-    /// Ends a request whose PVC has a PV already.
+    /// Ends a request whose PVC already has a PV.
+    ///
+    /// If another node has created a different volume for the same PVC, this node's volume is
+    /// deleted. Any other volume that the PV does not refer to is reported as a possible leak.
     async fn finish_with_existing_pv(
         &self,
         request: &ProvisioningRequest,
@@ -248,7 +273,8 @@ impl PvcReconciler {
         self.report_leak(request, Some(&id), "its PV belongs to another node").await
     }
 
-    /// Ends a request, and leaves its volume to the operator.
+    /// Ends a request with a warning that its volume may exist. The operator then decides whether
+    /// to delete the volume.
     pub(super) async fn report_leak(
         &self,
         request: &ProvisioningRequest,
@@ -268,8 +294,10 @@ impl PvcReconciler {
         self.protection.finish_request(request).await
     }
 
-    /// Deletes a volume, unless it may have had a PV. After a failure, the request is still
-    /// unfinished, so the next attempt gets the volume again.
+    /// Deletes a new volume that its PVC cannot use, and ends the request.
+    ///
+    /// If the volume has a PV or may have had one, a possible leak is reported instead. After a
+    /// failure, the request stays unfinished, so the next attempt gets the volume again.
     async fn delete_unused_volume(
         &self,
         request: &ProvisioningRequest,
@@ -294,7 +322,7 @@ impl PvcReconciler {
     }
 }
 
-/// Fails if a new volume is not what the PVC asks for.
+/// Checks that a new volume is large enough for its PVC, and that a clone or restore is not empty.
 fn check_created_volume(request: &ProvisioningRequest, created: &Volume) -> Result<(), String> {
     let (size, wanted) = (created.capacity_bytes, requested_bytes(&request.spec)?);
     if size != 0 && size < wanted {
@@ -308,8 +336,10 @@ fn check_created_volume(request: &ProvisioningRequest, created: &Volume) -> Resu
     Ok(())
 }
 
-/// Whether drivers return this code for a source that is on another node. A moved PVC binds its pod to
-/// that node, so an error that may pass is not enough.
+/// Returns whether a CreateVolume error code can mean that the source of a clone or restore is on
+/// another node.
+///
+/// Moving the PVC also ties its pod to the source's node, so a transient error is not enough.
 fn may_mean_source_on_other_node(code: Code, is_on_node: bool) -> bool {
     match code {
         Code::NotFound | Code::InvalidArgument => true,
@@ -319,19 +349,22 @@ fn may_mean_source_on_other_node(code: Code, is_on_node: bool) -> bool {
     }
 }
 
-/// What an error of CreateVolume means.
+/// The meaning of a CreateVolume error: whether a volume may exist, and whether another node may
+/// help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CreateErrorOutcome {
-    /// The volume may have been created, or still be.
+    /// The driver may have created the volume, or may still be creating it.
     Unknown,
-    /// There is no volume. The next attempt may succeed, also after INVALID_ARGUMENT: some drivers
-    /// return that code for a wrong key in a Secret.
+    /// No volume was created. The next attempt may succeed, even after INVALID_ARGUMENT, because
+    /// some drivers return that code for a wrong key in a Secret.
     Failed,
-    /// There is no volume, but another node may have space for it.
+    /// No volume was created, but another node may have enough free space.
     NoSpace,
 }
 
 impl CreateErrorOutcome {
+    /// Classifies a gRPC code from CreateVolume. `can_move` says whether the PVC could get another
+    /// node.
     fn from_code(code: Code, can_move: bool) -> Self {
         match code {
             Code::ResourceExhausted if can_move => Self::NoSpace,
@@ -347,7 +380,7 @@ mod tests {
 
     use super::*;
 
-    /// The codes and what follows are those of external-provisioner's own test.
+    /// The codes and their expected outcomes come from a test in external-provisioner.
     #[test]
     fn create_volume_error_codes_are_classified_as_in_external_provisioner() {
         for (code, expected) in [

@@ -1,7 +1,7 @@
 //! Retries a CreateVolume whose outcome is unknown, or reports that its volume may have leaked.
 //!
-//! If the PVC is gone, the retry leads to a released PV, and so to DeleteVolume. That is safe only if
-//! the PVC was never bound.
+//! If the PVC is gone, the retry creates a PV that Kubernetes releases, which leads to
+//! DeleteVolume. That is safe only if the PVC was never bound. [`decide_retry`] enforces this rule.
 //!
 //! A PVC's selected node can change, or its StorageClass can be replaced, after CreateVolume has
 //! timed out. The retry then uses the new node or StorageClass. If the driver returns
@@ -25,11 +25,13 @@ use crate::runtime::queue::RetryState;
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::secrets;
 
-/// A user can change the selected node again and again.
+/// The largest number of earlier CreateVolume calls that are remembered for one PVC. The limit is
+/// needed because a user can change the selected node again and again.
 const MAX_EARLIER_CALLS: usize = 4;
 
 impl PvcReconciler {
-    /// Returns whether a volume was created.
+    /// Continues an unfinished request: retries CreateVolume, writes the missing PV, or ends the
+    /// request. Returns whether a new PV was created.
     pub(super) async fn retry_unfinished(
         &self,
         mut request: ProvisioningRequest,
@@ -118,7 +120,9 @@ impl PvcReconciler {
         }
     }
 
-    /// Reads the PVC, and updates its [`PvcState`]. None if the PVC is deleted.
+    /// Reads the PVC of a request, and updates its recorded [`PvcState`].
+    ///
+    /// Returns None if the PVC is deleted.
     async fn read_pvc_and_update_state(
         &self,
         request: &ProvisioningRequest,
@@ -146,15 +150,19 @@ impl PvcReconciler {
     }
 }
 
+/// The action to take for a CreateVolume call whose outcome is unknown.
 enum RetryDecision {
+    /// Call CreateVolume again, or write the PV if the driver has already returned the volume.
     Retry,
-    /// The volume has its PV.
+    /// End the request, because the volume already has its PV.
     Finish,
-    /// Leave the volume alone, for this reason.
+    /// End the request without touching the volume, and report a possible leak with this reason.
     ReportLeak(&'static str),
 }
 
-/// `pv` is the owner of the PV with the volume's name, if that PV exists.
+/// Decides whether an unfinished CreateVolume call can safely be retried.
+///
+/// `pv_owner` is the owner of the PV that has the volume's name, or None if there is no such PV.
 fn decide_retry(claim: PvcState, pv: Option<ObjectOwner>, may_have_had_pv: bool) -> RetryDecision {
     match (pv, claim) {
         (Some(ObjectOwner::OtherNode), _) if may_have_had_pv => {

@@ -1,8 +1,8 @@
-//! Finds the node that has the source of a copy, for drivers whose volumes stay on one node.
+//! Finds the node that has the source of a clone or restore, for drivers with local volumes.
 //!
 //! With leader election, a PVC moves to that node only if the driver's topology contains the node's
 //! name, as in `topology.disk.acme.io/node=node-1`. CreateVolume must also have returned NOT_FOUND
-//! or INVALID_ARGUMENT. After RESOURCE_EXHAUSTED, the scheduler chooses a node again.
+//! or INVALID_ARGUMENT. After RESOURCE_EXHAUSTED, the scheduler selects a node again.
 
 use std::time::Duration;
 
@@ -25,8 +25,11 @@ use crate::runtime::context::ControllerContext;
 use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::topology::check_allowed_topologies;
 
-/// None if the source is not on one node. Fails if that node cannot make a copy now, or if a PVC of
-/// this class must not move there from the `selected` one.
+/// Returns the node that has the source of a clone or restore, or None if the source is not tied to
+/// one node.
+///
+/// Fails if that node cannot create the volume now, or if the PVC must not move there from its
+/// `current_node`.
 pub(super) async fn find_usable_source_node(
     context: &ControllerContext,
     source: &ResolvedSource,
@@ -59,6 +62,10 @@ pub(super) async fn find_usable_source_node(
     Ok(Some(node))
 }
 
+/// Returns the node that stores a source volume or snapshot, or None if no single node is known.
+///
+/// A VolumeSnapshotContent can name its node in a label. Otherwise the node is found from the node
+/// affinity of the source PV, or of the PV from which the snapshot was taken.
 async fn node_of_source(
     context: &ControllerContext,
     source: &ResolvedSource,
@@ -104,7 +111,7 @@ async fn node_of_source(
     }
 }
 
-/// The labels of the nodes that can use a volume, if there is no choice.
+/// Returns the node labels that a PV requires, if its node affinity allows exactly one topology.
 fn only_topology_segment(volume: PersistentVolume) -> Option<Vec<(String, String)>> {
     let [term] = volume.spec?.node_affinity?.required?.node_selector_terms.try_into().ok()?;
     let labels = term.match_expressions?.into_iter().map(|expression| {

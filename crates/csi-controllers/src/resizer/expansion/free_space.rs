@@ -1,4 +1,4 @@
-//! Whether a volume can grow, for a driver that leaves the expansion to the kubelet.
+//! Checks whether a volume has space to grow, for drivers that leave the expansion to the kubelet.
 
 use csi_identity::{ControllerCapability, NodeCapability};
 use csi_proto::csi::v1::NodeGetCapabilitiesRequest;
@@ -18,7 +18,10 @@ use crate::api::objects::Api;
 use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::runtime::context::ControllerContext;
 
-/// Why a volume cannot get a size.
+/// Returns the reason why the kubelet cannot expand a volume to `size`, or None if it may succeed.
+///
+/// The free space is checked only for local volumes. Space that is reserved for other pending
+/// expansions on the node does not count as free.
 pub(super) async fn why_volume_cannot_grow(
     context: &ControllerContext,
     claim: &PersistentVolumeClaim,
@@ -65,7 +68,8 @@ pub(super) async fn why_volume_cannot_grow(
     Ok(Some(format!("{needed} more needed, but only {free} free on {}", node.name)))
 }
 
-/// What a volume may still grow, because the kubelet has not expanded it yet.
+/// Returns the number of bytes by which a volume will still grow, because its PV already has a new
+/// size and the kubelet has not expanded the volume yet.
 async fn reserved_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, ReconcileError> {
     let old = volume
         .annotations()

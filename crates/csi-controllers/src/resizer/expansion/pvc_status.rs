@@ -1,4 +1,4 @@
-//! What the status of a claim says about its expansion, and what has to be written there.
+//! Reads the state of an expansion from a PVC, and builds the patches that update the PVC's status.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -9,64 +9,71 @@ use serde_json::{Value, json};
 use crate::api::pvc_conditions::{self, PvcCondition};
 use crate::api::quantity::quantity_to_bytes;
 
-/// On a PersistentVolume that is larger than its volume: the old size.
+/// The PV annotation that holds the old size while the kubelet has not expanded the volume yet.
 pub(super) const PRE_RESIZE_CAPACITY_ANNOTATION: &str =
     "volume.alpha.kubernetes.io/pre-resize-capacity";
+/// The key of the volume size in the resource maps of PVCs and PVs.
 const STORAGE_RESOURCE: &str = "storage";
+/// The PVC annotation that tells the kubelet that the volume needs no expansion on the node.
 const NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: &str =
     "volume.kubernetes.io/node-expansion-not-required";
 
 const RESIZING_CONDITION: &str = "Resizing";
 const RESIZE_ERROR_CONDITION: &str = "ControllerResizeError";
 const FILESYSTEM_PENDING_CONDITION: &str = "FileSystemResizePending";
-/// The words of external-resizer. In truth the kubelet also expands volumes of running pods.
+/// The message of the condition `FileSystemResizePending`, in the same words as external-resizer's.
+///
+/// Despite this text, the kubelet also expands the volumes of running pods.
 const FILESYSTEM_PENDING_MESSAGE: &str =
     "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
-/// Conditions that belong to an expansion. The last one is written by the kubelet.
+/// The types of all PVC conditions that belong to an expansion. The resizer writes the first three,
+/// and the kubelet writes the last.
 const EXPANSION_CONDITIONS: [&str; 4] =
     [RESIZING_CONDITION, RESIZE_ERROR_CONDITION, FILESYSTEM_PENDING_CONDITION, "NodeResizeError"];
 
-/// How far an expansion has come.
+/// The stage of an expansion that is written into the status of the PVC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpansionProgress<'a> {
     Begun,
-    /// It has failed, and may succeed later.
+    /// The expansion has failed with this message, but a retry may succeed.
     Failed(&'a str),
-    /// It cannot succeed as long as nothing else changes.
+    /// The expansion has failed with this message, and cannot succeed unless something changes.
     Infeasible(&'a str),
-    /// The kubelet has to do the rest.
+    /// The kubelet has to finish the expansion on the node.
     NodePending,
     Finished,
 }
 
-/// The size that a claim asks for.
+/// Returns the size that a PVC requests in its spec.
 pub(super) fn requested_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE_RESOURCE)
 }
 
-/// The size that its volume really has.
+/// Returns the size that a PVC's volume really has, from `status.capacity`.
 pub(super) fn actual_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.status.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
 }
 
-/// The size that it was last promised.
+/// Returns the target size of a PVC's latest expansion, from `status.allocatedResources`.
 fn allocated_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE_RESOURCE)
 }
 
-/// Whether a claim has no volume yet, or has never asked for more than it has.
+/// Returns whether the resizer can ignore a PVC, because the PVC has no volume yet or has never
+/// requested more than its actual size.
 pub(super) fn needs_no_expansion(claim: &PersistentVolumeClaim) -> bool {
     let Some(actual) = actual_size(claim).and_then(quantity_to_bytes) else { return true };
     requested_size(claim).and_then(quantity_to_bytes) <= Some(actual)
         && allocated_size(claim).is_none()
 }
 
-/// The size that a PersistentVolume says it has.
+/// Returns the size in the spec of a PV.
 pub(super) fn pv_capacity(volume: &PersistentVolume) -> Option<&Quantity> {
     volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
 }
 
-/// Whether the kubelet has done its part.
+/// Returns whether a PVC's actual size has reached the size of its PV, which means that the kubelet
+/// has finished the expansion.
 pub(super) fn has_reached_pv_capacity(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
@@ -75,19 +82,23 @@ pub(super) fn has_reached_pv_capacity(
         >= pv_capacity(volume).and_then(quantity_to_bytes)
 }
 
+/// Returns the state of a PVC's expansion from `status.allocatedResourceStatuses`, such as
+/// `NodeResizePending`.
 fn resize_status(claim: &PersistentVolumeClaim) -> Option<&str> {
     Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get(STORAGE_RESOURCE)?)
 }
 
+/// Returns whether `size` is the target size of a PVC's latest expansion.
 fn is_allocated_size(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
     allocated_size(claim).and_then(quantity_to_bytes) == quantity_to_bytes(size)
 }
 
+/// Returns whether the kubelet has marked the expansion of a PVC to `size` as infeasible.
 pub(super) fn is_refused_by_node(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
     resize_status(claim) == Some("NodeResizeInfeasible") && is_allocated_size(claim, size)
 }
 
-/// Whether a pod of the same namespace has the volume on a node.
+/// Returns whether a pod in the PVC's namespace uses the PVC, has a node, and has not terminated.
 pub(super) fn is_used_by_pod(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
     let (spec, phase) = (&pod.data["spec"], &pod.data["status"]["phase"]);
     let is_claim = |volume: &Value| {
@@ -102,10 +113,12 @@ pub(super) fn is_used_by_pod(claim: &PersistentVolumeClaim, pod: &DynamicObject)
         && spec["volumes"].as_array().is_some_and(|volumes| volumes.iter().any(is_claim))
 }
 
-/// The size that a volume has to get now. None if it has it, or if the node is busy with it.
+/// Returns the size to which a PVC's volume has to be expanded now.
 ///
-/// A driver that `expands_itself` may still be busy with an earlier size, which has to be finished
-/// first. For other drivers, nothing has begun before the PersistentVolume has its new size.
+/// Returns None if the volume is large enough, or if the kubelet is working on the expansion.
+///
+/// A driver with ControllerExpandVolume may still be working on an earlier size, which has to be
+/// finished first. With other drivers, nothing begins before the PV has its new size.
 pub(super) fn next_target_size<'a>(
     claim: &'a PersistentVolumeClaim,
     volume: &PersistentVolume,
@@ -138,7 +151,9 @@ pub(super) fn next_target_size<'a>(
     Some(size)
 }
 
-/// Changes the status of a claim. Fails if somebody else has changed the claim.
+/// Builds the merge patch that writes the progress of an expansion into a PVC's status.
+///
+/// The patch contains the PVC's resource version, so it fails if the PVC has changed since.
 pub(super) fn expansion_patch(
     claim: &PersistentVolumeClaim,
     size: &Quantity,
@@ -200,6 +215,8 @@ mod tests {
 
     use super::*;
 
+    /// Builds a bound PVC with the given sizes and resize status. An empty `allocated` or
+    /// `resize_status` is left out.
     fn bound_pvc(asked: &str, actual: &str, allocated: &str, state: &str) -> PersistentVolumeClaim {
         let mut status = json!({"phase": "Bound", "capacity": {"storage": actual}});
         if !allocated.is_empty() {
@@ -220,7 +237,7 @@ mod tests {
         from_value(json!({"metadata": {}, "spec": {"capacity": {"storage": size}}})).unwrap()
     }
 
-    /// The values are those of external-resizer's own test.
+    /// The first ten cases come from a test in external-resizer.
     #[test]
     fn the_next_target_size_depends_on_the_sizes_and_the_resize_status_of_the_pvc() {
         let final_error = "ControllerResizeInProgress with an error";

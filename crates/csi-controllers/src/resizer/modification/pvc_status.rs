@@ -1,4 +1,4 @@
-//! What a claim says about the attributes of its volume, and what has to be written there.
+//! Reads the state of a modification from a PVC, and builds the patches that update its status.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
@@ -9,29 +9,32 @@ use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 
 const MODIFYING_CONDITION: &str = "ModifyingVolume";
 const MODIFY_ERROR_CONDITION: &str = "ModifyVolumeError";
+/// The value of a PVC's `modifyVolumeStatus.status` while a modification runs or is retried.
 const IN_PROGRESS_STATUS: &str = "InProgress";
 
-/// What has to be done for a claim.
+/// The next action that the resizer has to take for the VolumeAttributesClass of a PVC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ModificationStep<'a> {
     Nothing,
-    /// The user no longer wants the change that has failed.
+    /// End a failed modification, because the PVC no longer names a VolumeAttributesClass.
     Cancel,
-    /// The volume has to get the attributes of this class.
+    /// Apply the named VolumeAttributesClass to the volume.
     Change(&'a str),
 }
 
-/// How far a change has come.
+/// The stage of a modification that is written into the status of the PVC.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ModificationProgress<'a> {
-    /// Its class cannot be used yet.
+    /// The VolumeAttributesClass cannot be used yet, for example because it does not exist.
     Pending,
     Begun,
+    /// ControllerModifyVolume has returned this error.
     Failed(&'a Status),
     Cancelled,
     Finished,
 }
 
+/// Decides whether the volume of a PVC has to be modified, and to which VolumeAttributesClass.
 pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
     let (Some(spec), Some(status)) = (&claim.spec, &claim.status) else {
         return ModificationStep::Nothing;
@@ -63,7 +66,9 @@ pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
     }
 }
 
-/// Changes the status of a claim. Fails if somebody else has changed the claim.
+/// Builds the merge patch that writes the progress of a modification into a PVC's status.
+///
+/// The patch contains the PVC's resource version, so it fails if the PVC has changed since.
 pub(super) fn modification_patch(
     claim: &PersistentVolumeClaim,
     class: &str,
@@ -124,7 +129,8 @@ pub(super) fn modification_patch(
     json!({"metadata": {"resourceVersion": claim.metadata.resource_version}, "status": status})
 }
 
-/// What the sidecars of Kubernetes call an error.
+/// Returns the name of a gRPC code as Go spells it, which the upstream sidecars use as the reason
+/// of a condition.
 fn go_code_name(code: Code) -> String {
     match code {
         Code::Cancelled => "Canceled".to_owned(),
@@ -138,6 +144,10 @@ mod tests {
 
     use super::*;
 
+    /// Builds a bound PVC with a requested and a current VolumeAttributesClass.
+    ///
+    /// `state` is the running modification as `STATUS CLASS`, and `error` is the reason of its
+    /// error condition. Both can be empty.
     fn bound_pvc(wanted: &str, current: &str, state: &str, error: &str) -> PersistentVolumeClaim {
         let change = state.split_once(' ').map(
             |(state, class)| json!({"status": state, "targetVolumeAttributesClassName": class}),
@@ -161,7 +171,7 @@ mod tests {
         .unwrap()
     }
 
-    /// What external-resizer does, also after its own restart.
+    /// The expected steps are what external-resizer does, including after its own restart.
     #[test]
     fn the_next_modification_step_for_a_pvc_is_the_same_as_in_external_resizer() {
         use ModificationStep::{Cancel, Change, Nothing};

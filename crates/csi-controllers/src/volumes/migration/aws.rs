@@ -1,4 +1,4 @@
-//! Translates volumes and classes of AWS Elastic Block Store.
+//! Translates in-tree PVs and StorageClasses of AWS Elastic Block Store (EBS).
 
 use k8s_openapi::api::core::v1::{
     AWSElasticBlockStoreVolumeSource, CSIPersistentVolumeSource, PersistentVolumeSpec,
@@ -8,8 +8,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::zones;
 
+/// The topology key under which the EBS CSI driver reports the zone.
 const ZONE_KEY: &str = "topology.ebs.csi.aws.com/zone";
 
+/// Translates the parameters and zones of an in-tree EBS StorageClass for the CSI driver.
 pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), String> {
     if let Some(parameters) = &mut class.parameters
         && parameters.keys().any(|key| key.eq_ignore_ascii_case("iopsPerGB"))
@@ -20,7 +22,7 @@ pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), Strin
     zones::storage_class_to_csi(class, ZONE_KEY)
 }
 
-/// Removes the in-tree source, translates the node affinity, and returns the source for the driver.
+/// Removes the in-tree source from a PV, translates the node affinity, and returns the CSI source.
 pub(super) fn take_as_csi_source(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -39,7 +41,7 @@ pub(super) fn take_as_csi_source(
     })
 }
 
-/// Gives a volume the in-tree form of a source, with its labels and node affinity.
+/// Stores a CSI source in a PV as an in-tree source, and sets the PV's labels and node affinity.
 pub(super) fn set_in_tree_source(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -57,7 +59,7 @@ pub(super) fn set_in_tree_source(
     zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
-/// Removes `aws://ZONE/` from a volume ID that has it.
+/// Returns a volume ID without its optional prefix `aws://ZONE/`.
 fn bare_volume_id(volume_id: &str) -> Result<&str, String> {
     let Some(url) = volume_id.strip_prefix("aws://") else { return Ok(volume_id) };
     // The kubelet parses a URL. With escapes or a query, it would see another ID than we do.
@@ -68,6 +70,7 @@ fn bare_volume_id(volume_id: &str) -> Result<&str, String> {
     }
 }
 
+/// Returns the region in the name of an AWS zone, such as `eu-west-1` for `eu-west-1a`.
 fn region_of_zone(zone: &str) -> Option<&str> {
     let dashes: Vec<_> = zone.match_indices('-').map(|(index, _)| index).collect();
     match dashes[..] {

@@ -1,4 +1,6 @@
-//! Translates volumes and classes of Azure Disk. Volumes keep their node affinity in both directions.
+//! Translates in-tree PVs and StorageClasses of Azure Disk.
+//!
+//! The node affinity of a PV is not changed in either direction.
 
 use k8s_openapi::api::core::v1::{
     AzureDiskVolumeSource, CSIPersistentVolumeSource, PersistentVolumeSpec,
@@ -7,9 +9,12 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::zones;
 
+/// The topology key under which the Azure Disk CSI driver reports the zone.
 const ZONE_KEY: &str = "topology.disk.csi.azure.com/zone";
+/// The only kind of Azure disk that can be translated.
 const MANAGED_DISK_KIND: &str = "Managed";
 
+/// Translates the zones of an in-tree Azure Disk StorageClass for the CSI driver.
 pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), String> {
     zones::storage_class_to_csi(class, ZONE_KEY)?;
     // A bare number is the fault domain of a node outside any zone. The driver reports an empty zone there.
@@ -20,7 +25,7 @@ pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), Strin
     Ok(())
 }
 
-/// Removes the in-tree source and returns the source for the driver.
+/// Removes the in-tree source from a PV, and returns the equivalent CSI source.
 pub(super) fn take_as_csi_source(
     spec: &mut PersistentVolumeSpec,
 ) -> Result<CSIPersistentVolumeSource, String> {
@@ -45,7 +50,7 @@ pub(super) fn take_as_csi_source(
     })
 }
 
-/// Gives a volume the in-tree form of a source.
+/// Stores a CSI source in a PV as an in-tree Azure Disk source.
 pub(super) fn set_in_tree_source(
     spec: &mut PersistentVolumeSpec,
     source: CSIPersistentVolumeSource,
@@ -72,7 +77,7 @@ pub(super) fn set_in_tree_source(
     Ok(())
 }
 
-/// The name in the URL of a blob or in the resource ID of a managed disk.
+/// Returns the disk name in the URL of a blob or in the resource ID of a managed disk.
 fn disk_name_from_uri(uri: &str) -> Option<&str> {
     let [first, second, last] =
         if uri.get(..4).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http")) {

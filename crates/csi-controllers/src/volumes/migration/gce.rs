@@ -1,4 +1,4 @@
-//! Translates volumes and classes of GCE Persistent Disk.
+//! Translates in-tree PVs and StorageClasses of GCE Persistent Disk.
 
 use std::fmt;
 
@@ -10,15 +10,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::zones;
 
+/// The topology key under which the GCE Persistent Disk CSI driver reports the zone.
 const ZONE_KEY: &str = "topology.gke.io/zone";
-/// A part of a handle that the driver has to look up.
+/// The placeholder for an unknown project or location in a volume handle. The driver looks up the
+/// real value.
 const UNSPECIFIED: &str = "UNSPECIFIED";
 
+/// Translates the zones of an in-tree GCE StorageClass for the CSI driver.
 pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), String> {
     zones::storage_class_to_csi(class, ZONE_KEY)
 }
 
-/// Removes the in-tree source, translates node affinity and access modes, and returns the source for the driver.
+/// Removes the in-tree source from a PV, translates the node affinity and the access modes, and
+/// returns the CSI source.
 pub(super) fn take_as_csi_source(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -41,7 +45,7 @@ pub(super) fn take_as_csi_source(
     })
 }
 
-/// Gives a volume the in-tree form of a source, with its labels and node affinity.
+/// Stores a CSI source in a PV as an in-tree source, and sets the PV's labels and node affinity.
 pub(super) fn set_in_tree_source(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -63,6 +67,7 @@ pub(super) fn set_in_tree_source(
     zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
+/// Fills in the unspecified project and location of a volume handle from the ID of a node.
 pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, String> {
     let disk = GceResourceId::parse(handle)?;
     if disk.project != UNSPECIFIED {
@@ -78,16 +83,18 @@ pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, Strin
     Ok(GceResourceId { project: node.project, location, ..disk }.to_string())
 }
 
-/// The ID of a disk or a node. It is displayed as that of a disk.
+/// The parsed ID of a GCE disk or node. `Display` always formats it as the ID of a disk.
 struct GceResourceId<'a> {
     project: &'a str,
-    /// `zones` or `regions`.
+    /// The kind of the location, which is `zones` or `regions`.
     scope: &'a str,
+    /// The name of the zone or region.
     location: &'a str,
     name: &'a str,
 }
 
 impl<'a> GceResourceId<'a> {
+    /// Parses an ID of the form `projects/PROJECT/zones/ZONE/KIND/NAME`.
     fn parse(id: &'a str) -> Result<Self, String> {
         match id.split('/').collect::<Vec<_>>()[..] {
             [_, project, scope, location, _, name, ..] => {
@@ -106,6 +113,9 @@ impl fmt::Display for GceResourceId<'_> {
     }
 }
 
+/// Builds the CSI volume handle of an in-tree PV from its zone label and the name of its disk.
+///
+/// A disk in several zones gets a regional handle.
 fn csi_volume_handle(metadata: &ObjectMeta, name: &str) -> Result<String, String> {
     // Unlike for the node affinity, the beta label comes first.
     let mut labels = [zones::BETA_KEYS, zones::STABLE_KEYS]
@@ -123,10 +133,12 @@ fn csi_volume_handle(metadata: &ObjectMeta, name: &str) -> Result<String, String
     Ok(GceResourceId { project: UNSPECIFIED, scope, location, name }.to_string())
 }
 
+/// Returns a disk name unchanged, or an error if the name is empty.
 fn non_empty_disk_name(name: &str) -> Result<&str, String> {
     if name.is_empty() { Err("the disk name is empty".into()) } else { Ok(name) }
 }
 
+/// Returns the region in the name of a GCE zone, such as `us-east1` for `us-east1-b`.
 fn region_of_zone(zone: &str) -> Option<&str> {
     zone.rsplit_once('-')
         .map(|(region, _)| region)

@@ -1,4 +1,4 @@
-//! Moves zones between Kubernetes' well-known labels and the topology key of a driver.
+//! Translates zones between Kubernetes' well-known labels and the topology key of a CSI driver.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// One generation of the well-known labels.
+/// The keys of Kubernetes' well-known zone and region labels, in their stable or beta form.
 pub(super) struct TopologyLabelKeys {
     pub(super) zone: &'static str,
     region: &'static str,
@@ -23,13 +23,16 @@ pub(super) const BETA_KEYS: TopologyLabelKeys = TopologyLabelKeys {
     zone: "failure-domain.beta.kubernetes.io/zone",
     region: "failure-domain.beta.kubernetes.io/region",
 };
-/// Separates several zones in the value of one label.
+/// The separator between several zones in the value of one label.
 pub(super) const ZONE_SEPARATOR: &str = "__";
 
-/// Finds the region in the name of a zone.
+/// A function that returns the region in the name of a zone, or None if the name is invalid.
 type ZoneToRegion = fn(&str) -> Option<&str>;
 
-/// Puts the zones of a class into its allowed topologies, under the driver's key.
+/// Moves the zones of a StorageClass into its allowed topologies, under the driver's topology key.
+///
+/// The zones come from the parameter `zone` or `zones`, or from the well-known zone labels in the
+/// allowed topologies.
 pub(super) fn storage_class_to_csi(
     class: &mut StorageClass,
     driver_key: &str,
@@ -60,7 +63,7 @@ pub(super) fn storage_class_to_csi(
     Ok(())
 }
 
-/// The requirements of all allowed topologies of a class.
+/// Iterates over the label requirements in all allowed topologies of a StorageClass.
 pub(super) fn allowed_topology_requirements(
     class: &mut StorageClass,
 ) -> impl Iterator<Item = &mut TopologySelectorLabelRequirement> {
@@ -71,7 +74,7 @@ pub(super) fn allowed_topology_requirements(
         .flat_map(|term| term.match_label_expressions.iter_mut().flatten())
 }
 
-/// Puts the zones of a volume into its node affinity, under the driver's key.
+/// Puts the zones of an in-tree PV into its node affinity, under the driver's topology key.
 pub(super) fn pv_zones_to_csi(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -106,7 +109,8 @@ pub(super) fn pv_zones_to_csi(
     }
 }
 
-/// Replaces the driver's key with the well-known zone and region, and labels the volume with both.
+/// Replaces the driver's topology key in a PV's node affinity with the well-known zone and region
+/// keys, and labels the PV with its zones and region.
 pub(super) fn pv_zones_from_csi(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -136,7 +140,7 @@ pub(super) fn pv_zones_from_csi(
     Ok(())
 }
 
-/// The region that contains all the zones.
+/// Returns the region that contains all given zones, or an error if there is no such region.
 pub(super) fn common_region<'a>(
     zones: &[&'a str],
     region_of_zone: ZoneToRegion,
@@ -151,6 +155,9 @@ pub(super) fn label_value<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a
     metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
+/// Returns the stable or the beta label keys, depending on which zone key a PV uses.
+///
+/// The node affinity takes precedence over the labels. The default is the stable keys.
 fn label_keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> TopologyLabelKeys {
     let of_affinity = [STABLE_KEYS, BETA_KEYS]
         .into_iter()
@@ -161,6 +168,7 @@ fn label_keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> Topol
     of_affinity.or(of_labels).unwrap_or(STABLE_KEYS)
 }
 
+/// Returns the terms of a PV's required node affinity, or an empty slice if the PV has none.
 fn node_selector_terms(spec: &mut PersistentVolumeSpec) -> &mut [NodeSelectorTerm] {
     let required = spec.node_affinity.as_mut().and_then(|affinity| affinity.required.as_mut());
     required.map(|selector| selector.node_selector_terms.as_mut_slice()).unwrap_or_default()
@@ -170,7 +178,7 @@ fn term_has_key(term: &NodeSelectorTerm, key: &str) -> bool {
     term.match_expressions.iter().flatten().any(|label| label.key == key)
 }
 
-/// The values of a key in all terms, sorted and without duplicates.
+/// Returns the values that node selector terms list for a label key, sorted and without duplicates.
 fn values_of_key<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
     let labels = terms
         .iter()
@@ -181,6 +189,7 @@ fn values_of_key<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
     values.into_iter().collect()
 }
 
+/// Replaces a label key with another key in all requirements of the node selector terms.
 fn rename_key(terms: &mut [NodeSelectorTerm], from: &str, to: &str) {
     let labels = terms.iter_mut().flat_map(|term| term.match_expressions.iter_mut().flatten());
     for label in labels.filter(|label| label.key == from) {
@@ -188,6 +197,7 @@ fn rename_key(terms: &mut [NodeSelectorTerm], from: &str, to: &str) {
     }
 }
 
+/// Adds the requirement `key In values` to a node selector term.
 fn add_requirement(term: &mut NodeSelectorTerm, key: &str, values: Vec<String>) {
     let requirement =
         NodeSelectorRequirement { key: key.into(), operator: "In".into(), values: Some(values) };
