@@ -53,9 +53,12 @@ impl Provisioner {
     /// Creates the provisioner's state, and loads the unfinished CreateVolume calls from the state
     /// directory if there is one.
     pub(crate) fn open(config: &ResolvedConfig, capacity_client: Client) -> io::Result<Self> {
-        let dir =
-            config.state_dir.as_ref().filter(|_| config.runs_controller(Controller::Provisioner));
-        let unfinished = UnfinishedVolumes::open(dir.map(|dir| dir.join(PROVISIONER_STATE_DIR)))?;
+        let directory = if config.runs_controller(Controller::Provisioner) {
+            config.state_dir.as_ref().map(|state_dir| state_dir.join(PROVISIONER_STATE_DIR))
+        } else {
+            None
+        };
+        let unfinished = UnfinishedVolumes::open(directory)?;
         Ok(Self { unfinished, capacity_client })
     }
 
@@ -79,14 +82,15 @@ impl Provisioner {
         context: &ControllerContext,
         watches: &mut SharedWatches,
     ) {
-        let protection = SourceProtection::new(context, &self.unfinished, false);
+        let is_leader = false;
+        let protection = SourceProtection::new(context, &self.unfinished, is_leader);
         pvcs::finish_orphans(context, watches, &self.unfinished, protection);
     }
 
     /// Starts all parts of the provisioner. They run as long as `watches` runs.
     pub(crate) fn start(&self, context: &ControllerContext, watches: &mut SharedWatches) {
-        let (classes, locations) =
-            (StorageClassCache::watch(context, watches), Arc::<NodeLocationCache>::default());
+        let classes = StorageClassCache::watch(context, watches);
+        let locations = Arc::<NodeLocationCache>::default();
         let protection = source_protection::start(context, watches, &self.unfinished);
         pvcs::start(context, watches, &self.unfinished, &classes, &locations, protection);
         node_assignment::start(context, watches, &classes);

@@ -10,7 +10,6 @@ mod published_objects;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,11 +44,11 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
-    client: Client,
+    capacity_client: Client,
     classes: StorageClassCache,
     locations: Arc<NodeLocationCache>,
 ) {
-    let ControllerContext { driver, config, capacity_changes, .. } = context;
+    let ControllerContext { driver, config, .. } = context;
     if config.enable_capacity == Some(false) {
         return;
     }
@@ -61,7 +60,24 @@ pub(super) fn start(
         }
         return;
     }
-    let changes = Arc::clone(capacity_changes);
+    watch_storage_classes(context, watches);
+    let configured_namespace = config.capacity_namespace.as_deref();
+    let namespace = configured_namespace.unwrap_or(capacity_client.default_namespace()).to_owned();
+    let api = Api::namespaced(capacity_client, &namespace);
+    let watched_versions = watch_capacity_objects(context, watches, api.clone());
+    if driver.local_node().is_none() && driver.has_topology() {
+        watch_csi_nodes(context, watches, Arc::clone(&locations));
+    }
+    let context = context.clone();
+    watches.spawn(async move {
+        let owner = owner::find_owner(&context.client, &namespace, &context.config).await;
+        CapacityPublisher { context, api, classes, locations, owner, watched_versions }.run().await
+    });
+}
+
+/// Reports a capacity change whenever a StorageClass is created, changed or deleted.
+fn watch_storage_classes(context: &ControllerContext, watches: &mut SharedWatches) {
+    let changes = Arc::clone(&context.capacity_changes);
     watches.storage_class_listeners.push(Box::new(move |event| match event {
         Event::Apply(class) | Event::Delete(class) => {
             changes.add(CapacityChange::StorageClass(class.name_any()));
@@ -69,51 +85,62 @@ pub(super) fn start(
         Event::InitDone => changes.add(CapacityChange::Everything),
         _ => {}
     }));
-    let namespace = config.capacity_namespace.as_deref();
-    let namespace = namespace.unwrap_or(client.default_namespace()).to_owned();
-    let (watched, changes) =
-        (Api::namespaced(client.clone(), &namespace), Arc::clone(capacity_changes));
-    // When the driver's pod is replaced, the objects of the old one go with it.
+}
+
+/// Watches this process's CSIStorageCapacity objects, and returns an index of their resource
+/// versions.
+///
+/// A deletion is reported as a capacity change, because Kubernetes deletes the objects of the
+/// driver's old pod when that pod is replaced.
+fn watch_capacity_objects(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    api: Api<CSIStorageCapacity>,
+) -> WatchIndex<String> {
     let versions = WatchIndex::default();
-    let seen = versions.clone();
+    let listener_versions = versions.clone();
+    let changes = Arc::clone(&context.capacity_changes);
     let listener = move |event: &Event<CSIStorageCapacity>| {
-        seen.update(event, ResourceExt::resource_version);
+        listener_versions.update(event, ResourceExt::resource_version);
         if let Event::Delete(_) = event {
             changes.add(CapacityChange::CapacityObjects);
         }
     };
-    let label_selector = Some(driver.ownership_selector());
     let watch = WatchSpec {
-        objects: watched,
-        label_selector,
+        objects: api,
+        label_selector: Some(context.driver.ownership_selector()),
         initial_sync: InitialSync::List,
         is_essential: false,
     };
     watches.add_watch(watch, Box::new(listener));
-    if driver.local_node().is_none() && driver.has_topology() {
-        let (known, driver, changes) =
-            (Arc::clone(&locations), Arc::clone(driver), Arc::clone(capacity_changes));
-        let listener = move |event: &Event<CSINode>| {
-            if !matches!(event, Event::Apply(node) if known.is_csi_node_unchanged(node, &driver)) {
-                known.invalidate();
-                changes.add(CapacityChange::CapacityObjects);
-            }
-        };
-        let objects = Api::all(context.client.clone());
-        let watch = WatchSpec {
-            objects,
-            label_selector: None,
-            initial_sync: InitialSync::Stream,
-            is_essential: false,
-        };
-        watches.add_watch(watch, Box::new(listener));
-    }
-    let context = context.clone();
-    watches.spawn(async move {
-        let owner = owner::find_owner(&context.client, &namespace, &context.config).await;
-        let api = Api::namespaced(client, &namespace);
-        CapacityPublisher { context, api, classes, locations, owner, versions }.run().await
-    });
+    versions
+}
+
+/// Watches the CSINodes, and reports a capacity change when the cluster's set of topology segments
+/// may have changed.
+fn watch_csi_nodes(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    locations: Arc<NodeLocationCache>,
+) {
+    let driver = Arc::clone(&context.driver);
+    let changes = Arc::clone(&context.capacity_changes);
+    let listener = move |event: &Event<CSINode>| {
+        if let Event::Apply(csi_node) = event
+            && locations.is_csi_node_unchanged(csi_node, &driver)
+        {
+            return;
+        }
+        locations.invalidate();
+        changes.add(CapacityChange::CapacityObjects);
+    };
+    let watch = WatchSpec {
+        objects: Api::all(context.client.clone()),
+        label_selector: None,
+        initial_sync: InitialSync::Stream,
+        is_essential: false,
+    };
+    watches.add_watch(watch, Box::new(listener));
 }
 
 /// The task that calls GetCapacity and writes the CSIStorageCapacity objects.
@@ -124,20 +151,26 @@ struct CapacityPublisher {
     locations: Arc<NodeLocationCache>,
     /// The owner reference for the CSIStorageCapacity objects, if an owner was found.
     owner: Option<OwnerReference>,
-    /// Of the objects, as the watch has shown them.
-    versions: WatchIndex<String>,
+    /// The resource version of each CSIStorageCapacity object, as the watch has shown it.
+    watched_versions: WatchIndex<String>,
 }
 
-/// The objects that exist, and the topology segments. A driver without a topology has an empty one.
-type CapacityState<'a> = (PublishedCapacities<'a>, Vec<Topology>);
+/// The data that the capacity publisher keeps from one refresh to the next.
+struct CapacityState<'a> {
+    published: PublishedCapacities<'a>,
+    /// The topology segments to publish. A driver without a topology has one empty segment.
+    segments: Vec<Topology>,
+}
 
 impl CapacityPublisher {
     /// Refreshes the published capacity after each change and at each poll, and retries failures.
     async fn run(&self) -> Infallible {
         let ControllerContext { config, capacity_changes, mut driver_watch, .. } =
             self.context.clone();
-        let (first, interval) = (config.retry_interval_start, config.capacity_poll_interval);
-        let (mut state, mut backoff, mut next_poll) = (None, first, Instant::now());
+        let first_backoff = config.retry_interval_start;
+        let mut backoff = first_backoff;
+        let mut state = None;
+        let mut next_poll = Instant::now();
         let mut has_api = true;
         loop {
             let changes = tokio::select! {
@@ -146,42 +179,57 @@ impl CapacityPublisher {
                 changes = capacity_changes.wait_and_take() => changes,
                 () = driver_watch.wait_for_health_change() => vec![CapacityChange::Everything],
             };
-            let is_poll = changes.contains(&CapacityChange::Everything);
-            // An idle node sends no request. In the whole cluster, labels of nodes may have changed.
-            let is_current = |(objects, _): &CapacityState<'_>| {
-                self.context.driver.local_node().is_some() && objects.matches_watch(&self.versions)
-            };
-            state.take_if(|it| {
-                (is_poll && !is_current(it)) || changes.contains(&CapacityChange::CapacityObjects)
-            });
-            let result = self.refresh(state.take(), &changes).await;
-            if is_poll {
-                next_poll = Instant::now() + interval;
+            let is_full_refresh = changes.contains(&CapacityChange::Everything);
+            let reusable_state = state.take().filter(|state| self.can_reuse(state, &changes));
+            let result = self.refresh(reusable_state, &changes).await;
+            if is_full_refresh {
+                next_poll = Instant::now() + config.capacity_poll_interval;
             }
             match result {
-                Ok(new) => (state, backoff, has_api) = (Some(new), first, true),
+                Ok(new_state) => {
+                    state = Some(new_state);
+                    backoff = first_backoff;
+                    has_api = true;
+                }
                 // The next poll is soon enough to notice an upgrade of the cluster.
                 Err(error @ ReconcileError::MissingApi(_)) => {
-                    if replace(&mut has_api, false) {
+                    if has_api {
                         tracing::warn!("cannot publish the free capacity: {error}");
                     }
+                    has_api = false;
                 }
                 Err(error) => {
-                    if !matches!(error, ReconcileError::Conflict | ReconcileError::ObjectDeleted)
-                        || backoff > first
-                    {
+                    let is_concurrent_change =
+                        matches!(error, ReconcileError::Conflict | ReconcileError::ObjectDeleted);
+                    if !is_concurrent_change || backoff > first_backoff {
                         tracing::warn!("cannot publish the free capacity: {error}");
                     }
                     next_poll = next_poll.min(Instant::now() + backoff);
-                    // The scheduler needs the objects soon after an outage.
-                    if !matches!(error, ReconcileError::ApiServerUnavailable(_)) || backoff == first
-                    {
+                    // During an API server outage, the backoff doubles only once, because the
+                    // scheduler needs the objects soon after the outage.
+                    let is_outage = matches!(error, ReconcileError::ApiServerUnavailable(_));
+                    if !is_outage || backoff == first_backoff {
                         backoff = (backoff * 2).min(config.max_backoff);
                     }
                 }
             }
             sleep(MIN_REFRESH_INTERVAL).await;
         }
+    }
+
+    /// Returns whether a refresh can use the state of the last refresh instead of reading the
+    /// objects and the topology segments again.
+    fn can_reuse(&self, state: &CapacityState<'_>, changes: &[CapacityChange]) -> bool {
+        if changes.contains(&CapacityChange::CapacityObjects) {
+            return false;
+        }
+        if !changes.contains(&CapacityChange::Everything) {
+            return true;
+        }
+        // An idle node should send no requests. A cluster-wide provisioner has to read again,
+        // because the labels of the nodes may have changed.
+        self.context.driver.local_node().is_some()
+            && state.published.matches_watch(&self.watched_versions)
     }
 
     /// Deletes obsolete CSIStorageCapacity objects, creates missing ones, and updates the objects
@@ -192,55 +240,68 @@ impl CapacityPublisher {
         changes: &[CapacityChange],
     ) -> Result<CapacityState<'a>, ReconcileError> {
         let ControllerContext { driver, config, metrics, .. } = &self.context;
-        let (mut objects, segments) = match state {
+        let CapacityState { mut published, segments } = match state {
             Some(state) => state,
-            None => (
-                PublishedCapacities::read_from_api(&self.api, driver, self.owner.as_ref()).await?,
-                self.topology_segments().await?,
-            ),
+            None => self.read_state().await?,
         };
         let mut classes = self.classes.list().await?;
-        classes.retain(|it| driver.in_tree_plugin_named(&it.provisioner).is_none());
-        // The scheduler does not look if volumes are created at once.
-        classes.retain(|it| !has_immediate_binding(it) || config.capacity_for_immediate_binding);
-        let mut wanted = BTreeMap::<CapacityKey, _>::new();
+        classes.retain(|class| driver.in_tree_plugin_named(&class.provisioner).is_none());
+        // The scheduler does not check the capacity of a StorageClass with immediate binding.
+        classes
+            .retain(|class| !has_immediate_binding(class) || config.capacity_for_immediate_binding);
+        let mut desired = BTreeMap::new();
         for class in &classes {
             for segment in &segments {
-                let labels = segment.segments.clone().into_iter().collect();
-                wanted.insert((class.name_any(), labels), (class, segment));
+                let key = CapacityKey {
+                    storage_class_name: class.name_any(),
+                    topology_labels: segment.segments.clone().into_iter().collect(),
+                };
+                desired.insert(key, (class, segment));
             }
         }
-        metrics.desired_capacity_objects.set(i64::try_from(wanted.len()).unwrap_or_default());
-        let mut result = objects.delete_unwanted(|subject| wanted.contains_key(subject)).await;
+        metrics.desired_capacity_objects.set(i64::try_from(desired.len()).unwrap_or_default());
+        let mut result = published.delete_unwanted(|key| desired.contains_key(key)).await;
 
-        wanted.retain(|subject, (class, segment)| {
-            !objects.contains(subject)
+        desired.retain(|key, (class, segment)| {
+            !published.contains(key)
                 || changes.iter().any(|change| change_affects(change, class, segment))
         });
-        let (subjects, questions): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
-        let threads = config.capacity_threads.get();
-        for (subjects, questions) in subjects.chunks(threads).zip(questions.chunks(threads)) {
-            let answers = join_all(
-                questions.iter().map(|(class, segment)| self.query_capacity(class, segment)),
-            )
-            .await;
-            for (subject, free) in subjects.iter().zip(answers) {
-                // One object that cannot be written must not hide the others.
-                if let Some(free) = free {
-                    result = result.and(objects.publish(subject, free).await);
-                }
+        let outdated: Vec<_> = desired.into_iter().collect();
+        for batch in outdated.chunks(config.capacity_threads.get()) {
+            let queries =
+                batch.iter().map(|(_, (class, segment))| self.query_capacity(class, segment));
+            let responses = join_all(queries).await;
+            for ((key, _), response) in batch.iter().zip(responses) {
+                let Some(response) = response else { continue };
+                // One object that cannot be written must not block the others, so the first error
+                // is returned only at the end.
+                let write_result = published.publish(key, response).await;
+                result = result.and(write_result);
             }
         }
-        result.map(|()| (objects, segments))
+        result?;
+        Ok(CapacityState { published, segments })
+    }
+
+    /// Reads the existing CSIStorageCapacity objects and the driver's topology segments.
+    async fn read_state(&self) -> Result<CapacityState<'_>, ReconcileError> {
+        let driver = &self.context.driver;
+        let published =
+            PublishedCapacities::read_from_api(&self.api, driver, self.owner.as_ref()).await?;
+        let segments = self.topology_segments().await?;
+        Ok(CapacityState { published, segments })
     }
 
     /// Returns the topology segments for which this process publishes the capacity.
     async fn topology_segments(&self) -> Result<Vec<Topology>, ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
-        match driver.local_topology() {
-            None if driver.has_topology() => self.locations.all_topologies(client, driver).await,
-            own => Ok(vec![own.cloned().unwrap_or_default()]),
+        if let Some(local_topology) = driver.local_topology() {
+            return Ok(vec![local_topology.clone()]);
         }
+        if !driver.has_topology() {
+            return Ok(vec![Topology::default()]);
+        }
+        self.locations.all_topologies(client, driver).await
     }
 
     /// Calls GetCapacity for one StorageClass in one topology segment.
@@ -253,21 +314,23 @@ impl CapacityPublisher {
     ) -> Option<GetCapacityResponse> {
         let ControllerContext { driver_client, driver, driver_watch, events, .. } = &self.context;
         if driver_watch.check_ready().is_err() {
-            // So the scheduler avoids this node.
-            let nothing =
+            // A node whose driver is not ready publishes no capacity, so the scheduler avoids it.
+            let no_capacity =
                 GetCapacityResponse { maximum_volume_size: Some(0), ..Default::default() };
-            return driver.local_node().map(|_| nothing);
+            return driver.local_node().is_some().then_some(no_capacity);
         }
-        // As in external-provisioner, the driver also gets those that begin with `csi.storage.k8s.io/`.
+        // As in external-provisioner, the driver also gets the parameters that start with
+        // `csi.storage.k8s.io/`.
         let parameters = class.parameters.clone().into_iter().flatten().collect();
-        let answer = driver_client
-            .get_capacity(parameters, Some(segment).filter(|_| driver.has_topology()))
-            .await;
-        let report = |error: &ReconcileError| {
-            tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
-            events.emit_warning(class.object_ref(&()), "GetCapacityFailed", error);
-        };
-        answer.inspect_err(report).ok().map(|capacity| capacity.response)
+        let topology = driver.has_topology().then_some(segment);
+        match driver_client.get_capacity(parameters, topology).await {
+            Ok(report) => Some(report.response),
+            Err(error) => {
+                tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
+                events.emit_warning(class.object_ref(&()), "GetCapacityFailed", &error);
+                None
+            }
+        }
     }
 }
 
@@ -276,7 +339,7 @@ fn change_affects(change: &CapacityChange, class: &StorageClass, segment: &Topol
     match change {
         CapacityChange::Everything => true,
         CapacityChange::CapacityObjects => false,
-        CapacityChange::Nodes(nodes) => affinity_matches(nodes, segment),
+        CapacityChange::Nodes(selector) => affinity_matches(selector, segment),
         CapacityChange::StorageClass(name) => class.metadata.name.as_ref() == Some(name),
     }
 }

@@ -42,7 +42,9 @@ const FS_TYPE_PARAMETER: &str = "csi.storage.k8s.io/fstype";
 /// `--state-dir`. The request is cloned for each volume, so the large fields are in an `Arc`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ProvisioningRequest {
-    pub(super) claim: ObjectReference,
+    /// The reference to the PVC, which becomes the `claimRef` of the PV.
+    #[serde(rename = "claim")]
+    pub(super) pvc_ref: ObjectReference,
     /// The name of the PV and of the volume in the driver. external-provisioner would choose the
     /// same name.
     pub(super) name: String,
@@ -51,59 +53,64 @@ pub(super) struct ProvisioningRequest {
     pub(super) class: Arc<StorageClass>,
     /// The PVC or VolumeSnapshot to clone or restore, or None for an empty volume.
     pub(super) source: Option<ResolvedSource>,
-    /// The node that the scheduler has chosen.
-    pub(super) node: Option<String>,
-    /// Where the volume may be. Only used if the controllers work for the whole cluster.
-    pub(super) places: Option<Arc<AccessibilityRequirements>>,
+    /// The node that is selected for the PVC, usually by the scheduler.
+    #[serde(rename = "node")]
+    pub(super) selected_node: Option<String>,
+    /// The topologies in which the driver may create the volume. Only a cluster-wide provisioner
+    /// uses this field.
+    #[serde(rename = "places")]
+    pub(super) topology: Option<Arc<AccessibilityRequirements>>,
     pub(super) secrets: VolumeSecretRefs,
     /// The parameters of the PVC's VolumeAttributesClass.
     #[serde(default)]
     pub(super) attributes: BTreeMap<String, String>,
     /// The annotations of the PVC.
     pub(super) annotations: Arc<BTreeMap<String, String>>,
-    /// Calls for another node or StorageClass whose outcome is still unknown. The latest is the last.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) earlier: Vec<ProvisioningRequest>,
+    /// The earlier CreateVolume calls for this PVC whose outcome is still unknown, oldest first.
+    /// They were for another node or StorageClass.
+    #[serde(rename = "earlier", default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) earlier_calls: Vec<ProvisioningRequest>,
     /// Whether it is certain that no PV was ever written for the volume, so that no pod has used
     /// it.
     ///
     /// The field is cleared before the PV is written. It is false in the files of older releases.
     #[serde(default)]
     pub(super) never_had_pv: bool,
-    /// The driver's response, while its PV could not be written.
+    /// The volume that the driver has returned, kept in memory until its PV has been written.
     #[serde(skip)]
-    pub(super) created: Option<Arc<Volume>>,
+    pub(super) created_volume: Option<Arc<Volume>>,
 }
 
 /// Returns whether a PVC waits for a new volume: it is neither bound nor being deleted.
-pub(super) fn is_pending(claim: &PersistentVolumeClaim) -> bool {
-    claim.metadata.deletion_timestamp.is_none() && !is_bound(claim)
+pub(super) fn is_pending(pvc: &PersistentVolumeClaim) -> bool {
+    pvc.metadata.deletion_timestamp.is_none() && !is_bound(pvc)
 }
 
 /// Returns whether a PVC names its PV or is marked as bound. A binding cannot be undone.
-pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
-    let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
-    claim.annotations().contains_key(BIND_COMPLETED_ANNOTATION)
-        || volume.is_some_and(|name| !name.is_empty())
+pub(super) fn is_bound(pvc: &PersistentVolumeClaim) -> bool {
+    let pv_name = pvc.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    pvc.annotations().contains_key(BIND_COMPLETED_ANNOTATION)
+        || pv_name.is_some_and(|name| !name.is_empty())
 }
 
 /// Returns the name of a PVC's StorageClass, or an empty string if the PVC names none.
 ///
 /// The deprecated annotation takes precedence over the field.
-pub(super) fn storage_class_name(claim: &PersistentVolumeClaim) -> String {
-    let field = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
-    claim.annotations().get(STORAGE_CLASS_ANNOTATION).or(field).cloned().unwrap_or_default()
+pub(super) fn storage_class_name(pvc: &PersistentVolumeClaim) -> String {
+    let from_annotation = pvc.annotations().get(STORAGE_CLASS_ANNOTATION);
+    let from_spec = pvc.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
+    from_annotation.or(from_spec).cloned().unwrap_or_default()
 }
 
 /// Returns the name for a PVC's new PV and volume, which is derived from the PVC's UID.
-pub(super) fn generated_pv_name(claim: &PersistentVolumeClaim, config: &ResolvedConfig) -> String {
-    let uid = claim.metadata.uid.as_deref().unwrap_or_default();
+pub(super) fn generated_pv_name(pvc: &PersistentVolumeClaim, config: &ResolvedConfig) -> String {
+    let uid = pvc.metadata.uid.as_deref().unwrap_or_default();
     name_from_uid(&config.volume_name_format.prefix, uid, config.volume_name_format.uid_digits)
 }
 
 /// Returns the size in bytes that a PVC requests, or 0 if the PVC requests no size.
 pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, String> {
-    let requests = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
+    let requests = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     let Some(size) = requests.and_then(|requests| requests.get("storage")) else { return Ok(0) };
     quantity::quantity_to_bytes(size).ok_or_else(|| format!("invalid size {:?}", size.0))
 }
@@ -114,48 +121,49 @@ impl ProvisioningRequest {
     /// The topology, the source and the attributes stay empty, because they come from other
     /// objects.
     pub(super) fn new(
-        claim: PersistentVolumeClaim,
+        pvc: PersistentVolumeClaim,
         class: Arc<StorageClass>,
         config: &ResolvedConfig,
     ) -> Result<Self, String> {
-        let (key, name) = (ObjectKey::from_object(&claim), generated_pv_name(&claim, config));
-        let reference =
-            ObjectReference { resource_version: claim.resource_version(), ..claim.object_ref(&()) };
-        let annotations = claim.metadata.annotations.unwrap_or_default();
-        let values = PlaceholderValues {
+        let pvc_key = ObjectKey::from_object(&pvc);
+        let name = generated_pv_name(&pvc, config);
+        let pvc_ref =
+            ObjectReference { resource_version: pvc.resource_version(), ..pvc.object_ref(&()) };
+        let annotations = pvc.metadata.annotations.unwrap_or_default();
+        let placeholder_values = PlaceholderValues {
             pv_name: &name,
-            pvc_namespace: &key.namespace,
-            pvc_name: &key.name,
+            pvc_namespace: &pvc_key.namespace,
+            pvc_name: &pvc_key.name,
             pvc_annotations: &annotations,
         };
         let secrets = VolumeSecretRefs::from_parameters(
             class.parameters.as_ref().unwrap_or(&BTreeMap::new()),
-            &values,
+            &placeholder_values,
         )?;
         let spec = PersistentVolumeClaimSpec {
             storage_class_name: class.metadata.name.clone(),
-            ..claim.spec.unwrap_or_default()
+            ..pvc.spec.unwrap_or_default()
         };
         Ok(Self {
             name,
-            claim: reference,
+            pvc_ref,
             spec: Arc::new(spec),
             class,
             source: None,
-            node: annotations.get(SELECTED_NODE_ANNOTATION).cloned(),
-            places: None,
+            selected_node: annotations.get(SELECTED_NODE_ANNOTATION).cloned(),
+            topology: None,
             secrets,
             attributes: BTreeMap::new(),
             annotations: Arc::new(annotations),
-            earlier: Vec::new(),
+            earlier_calls: Vec::new(),
             never_had_pv: true,
-            created: None,
+            created_volume: None,
         })
     }
 
     /// Returns the ID of the request's PVC. The PVC may have been deleted since.
     pub(super) fn pvc_id(&self) -> ObjectId {
-        ObjectId::from(&self.claim)
+        ObjectId::from(&self.pvc_ref)
     }
 
     /// Builds the CreateVolume request for the driver, without the secrets.
@@ -166,8 +174,7 @@ impl ProvisioningRequest {
         driver: &DriverInfo,
         config: &ResolvedConfig,
     ) -> Result<CreateVolumeRequest, String> {
-        let spec = &self.spec;
-        if spec.selector.is_some() {
+        if self.spec.selector.is_some() {
             return Err("a PVC with a selector cannot be provisioned".to_owned());
         }
         let fs_type = self.fs_type(config)?;
@@ -175,20 +182,13 @@ impl ProvisioningRequest {
         if config.extra_create_metadata {
             parameters.extend(extra_metadata_parameters(&self.pvc_id().key, &self.name));
         }
-        let access =
-            access_type(Some(self.volume_mode()), Some(fs_type), self.class.mount_options.clone());
-        let modes = spec.access_modes.iter().flatten().map(|mode| access_mode(mode, driver));
-        let capabilities = modes.map(|mode| {
-            let access_mode = Some(AccessMode { mode: mode?.into() });
-            Ok(VolumeCapability { access_mode, access_type: Some(access.clone()) })
-        });
         Ok(CreateVolumeRequest {
             name: self.name.clone(),
             capacity_range: Some(CapacityRange {
-                required_bytes: requested_bytes(spec)?,
+                required_bytes: requested_bytes(&self.spec)?,
                 limit_bytes: 0,
             }),
-            volume_capabilities: capabilities.collect::<Result<_, String>>()?,
+            volume_capabilities: self.volume_capabilities(driver, fs_type)?,
             parameters,
             accessibility_requirements: self.topology_requirement(driver)?,
             volume_content_source: self.source.as_ref().map(ResolvedSource::to_content_source),
@@ -202,60 +202,54 @@ impl ProvisioningRequest {
         &self,
         driver: &DriverInfo,
         config: &ResolvedConfig,
-        created: Volume,
+        volume: Volume,
     ) -> PersistentVolume {
         let spec = &self.spec;
-        let is_block = self.volume_mode() == "Block";
-        let modes = spec.access_modes.as_deref().unwrap_or_default();
-        let is_read_only = config.controller_publish_readonly && modes == ["ReadOnlyMany"];
-        let mut attributes = BTreeMap::from([(
+        let access_modes = spec.access_modes.as_deref().unwrap_or_default();
+        let is_read_only = config.controller_publish_readonly && access_modes == ["ReadOnlyMany"];
+        let mut volume_attributes = BTreeMap::from([(
             "storage.kubernetes.io/csiProvisionerIdentity".to_owned(),
             driver.provisioner_identity.clone(),
         )]);
-        attributes.extend(created.volume_context);
-        // Drivers may not know the size.
-        let size = match created.capacity_bytes {
+        volume_attributes.extend(volume.volume_context);
+        // A driver returns 0 if it does not know the size.
+        let size = match volume.capacity_bytes {
             0 => requested_bytes(spec).unwrap_or_default(),
             size => size,
         };
-        let annotate = |keys: [&str; 2], secret: &SecretReference| {
-            let values = [&secret.name, &secret.namespace].map(|it| it.clone().unwrap_or_default());
-            keys.map(str::to_owned).into_iter().zip(values)
+        let fs_type = if self.volume_mode() == "Block" {
+            None
+        } else {
+            self.fs_type(config).ok().filter(|fs_type| !fs_type.is_empty())
         };
-        let secrets = self.secrets.clone();
-        let for_deletion =
-            annotate(DELETION_SECRET_ANNOTATIONS, &secrets.provisioner.unwrap_or_default());
-        let for_changes =
-            secrets.controller_modify.iter().flat_map(|it| annotate(MODIFY_SECRET_ANNOTATIONS, it));
-        let provisioned_by = (PROVISIONED_BY_ANNOTATION.to_owned(), self.class.provisioner.clone());
-        let annotations = [provisioned_by].into_iter().chain(for_deletion).chain(for_changes);
+        let node_affinity =
+            if driver.has_topology() { node_affinity(volume.accessible_topology) } else { None };
         PersistentVolume {
             metadata: ObjectMeta {
                 name: Some(self.name.clone()),
                 labels: driver.local_node().is_some().then(|| driver.ownership_labels()),
-                annotations: Some(annotations.collect()),
+                annotations: Some(self.pv_annotations()),
                 finalizers: Some(vec![PROVISIONER_FINALIZER.to_owned()]),
                 ..ObjectMeta::default()
             },
             spec: Some(PersistentVolumeSpec {
                 access_modes: spec.access_modes.clone(),
                 capacity: Some([("storage".to_owned(), quantity::bytes_to_quantity(size))].into()),
-                claim_ref: Some(self.claim.clone()),
+                claim_ref: Some(self.pvc_ref.clone()),
                 csi: Some(CSIPersistentVolumeSource {
                     driver: driver.name.clone(),
-                    fs_type: self.fs_type(config).ok().filter(|fs| !fs.is_empty() && !is_block),
-                    volume_attributes: Some(attributes),
-                    volume_handle: created.volume_id,
-                    controller_expand_secret_ref: secrets.controller_expand,
-                    controller_publish_secret_ref: secrets.controller_publish,
-                    node_expand_secret_ref: secrets.node_expand,
-                    node_publish_secret_ref: secrets.node_publish,
-                    node_stage_secret_ref: secrets.node_stage,
+                    fs_type,
+                    volume_attributes: Some(volume_attributes),
+                    volume_handle: volume.volume_id,
+                    controller_expand_secret_ref: self.secrets.controller_expand.clone(),
+                    controller_publish_secret_ref: self.secrets.controller_publish.clone(),
+                    node_expand_secret_ref: self.secrets.node_expand.clone(),
+                    node_publish_secret_ref: self.secrets.node_publish.clone(),
+                    node_stage_secret_ref: self.secrets.node_stage.clone(),
                     read_only: is_read_only.then_some(true),
                 }),
                 mount_options: self.class.mount_options.clone(),
-                node_affinity: node_affinity(created.accessible_topology)
-                    .filter(|_| driver.has_topology()),
+                node_affinity,
                 persistent_volume_reclaim_policy: self.class.reclaim_policy.clone(),
                 storage_class_name: Some(self.class.name_any()),
                 volume_attributes_class_name: self.attributes_class_name().map(str::to_owned),
@@ -276,19 +270,57 @@ impl ProvisioningRequest {
         self.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
     }
 
+    /// Returns the annotations for the PV, which name its provisioner and the Secrets for deleting
+    /// and modifying the volume.
+    fn pv_annotations(&self) -> BTreeMap<String, String> {
+        let mut annotations = BTreeMap::new();
+        annotations.insert(PROVISIONED_BY_ANNOTATION.to_owned(), self.class.provisioner.clone());
+        let mut add_secret = |[name_key, namespace_key]: [&str; 2], secret: SecretReference| {
+            annotations.insert(name_key.to_owned(), secret.name.unwrap_or_default());
+            annotations.insert(namespace_key.to_owned(), secret.namespace.unwrap_or_default());
+        };
+        // Without a Secret, the deletion annotations are written with empty values.
+        let deletion_secret = self.secrets.provisioner.clone().unwrap_or_default();
+        add_secret(DELETION_SECRET_ANNOTATIONS, deletion_secret);
+        if let Some(modify_secret) = self.secrets.controller_modify.clone() {
+            add_secret(MODIFY_SECRET_ANNOTATIONS, modify_secret);
+        }
+        annotations
+    }
+
+    /// Builds one CSI volume capability for each access mode of the PVC.
+    fn volume_capabilities(
+        &self,
+        driver: &DriverInfo,
+        fs_type: String,
+    ) -> Result<Vec<VolumeCapability>, String> {
+        let mount_options = self.class.mount_options.clone();
+        let access_type = access_type(Some(self.volume_mode()), Some(fs_type), mount_options);
+        let mut capabilities = Vec::new();
+        for pvc_mode in self.spec.access_modes.iter().flatten() {
+            let mode = access_mode(pvc_mode, driver)?.into();
+            capabilities.push(VolumeCapability {
+                access_mode: Some(AccessMode { mode }),
+                access_type: Some(access_type.clone()),
+            });
+        }
+        Ok(capabilities)
+    }
+
     /// Returns the filesystem type from the StorageClass, or else the configured default.
     ///
     /// An empty string lets the driver choose. Fails if the StorageClass sets the type twice.
     fn fs_type(&self, config: &ResolvedConfig) -> Result<String, String> {
         let parameters = self.class.parameters.iter().flatten();
-        let mut found = parameters
+        let fs_types: Vec<_> = parameters
             .filter(|(key, _)| *key == FS_TYPE_PARAMETER || key.eq_ignore_ascii_case("fstype"))
-            .map(|(_, value)| value.clone())
-            .filter(|value| !value.is_empty());
-        let fs_type = found.next().unwrap_or_else(|| config.default_fstype.clone());
-        match found.next() {
-            None => Ok(fs_type),
-            Some(_) => Err(format!(
+            .map(|(_, value)| value)
+            .filter(|value| !value.is_empty())
+            .collect();
+        match fs_types[..] {
+            [] => Ok(config.default_fstype.clone()),
+            [fs_type] => Ok(fs_type.clone()),
+            _ => Err(format!(
                 "the StorageClass sets the filesystem twice, in fstype and {FS_TYPE_PARAMETER}"
             )),
         }
@@ -302,34 +334,38 @@ impl ProvisioningRequest {
         &self,
         driver: &DriverInfo,
     ) -> Result<Option<TopologyRequirement>, String> {
-        let Some(here) = driver.local_topology() else {
-            return Ok(self.places.as_deref().map(TopologyRequirement::from));
+        let Some(local_topology) = driver.local_topology() else {
+            return Ok(self.topology.as_deref().map(TopologyRequirement::from));
         };
-        check_allowed_topologies(&self.class, here)?;
-        let here = vec![here.clone()];
-        Ok(Some(TopologyRequirement { requisite: here.clone(), preferred: here }))
+        check_allowed_topologies(&self.class, local_topology)?;
+        Ok(Some(TopologyRequirement {
+            requisite: vec![local_topology.clone()],
+            preferred: vec![local_topology.clone()],
+        }))
     }
 }
 
 /// Converts the topologies from which a volume is accessible into the node affinity of its PV.
 ///
 /// Returns None if no topology has any segments.
-fn node_affinity(topology: Vec<Topology>) -> Option<VolumeNodeAffinity> {
-    let terms = topology.into_iter().filter(|place| !place.segments.is_empty()).map(|place| {
-        let expressions = place.segments.into_iter().map(|(key, value)| NodeSelectorRequirement {
-            key,
-            operator: "In".to_owned(),
-            values: Some(vec![value]),
-        });
-        NodeSelectorTerm {
-            match_expressions: Some(expressions.collect()),
-            ..NodeSelectorTerm::default()
+fn node_affinity(topologies: Vec<Topology>) -> Option<VolumeNodeAffinity> {
+    let mut terms = Vec::new();
+    for topology in topologies {
+        if topology.segments.is_empty() {
+            continue;
         }
-    });
-    let terms: Vec<_> = terms.collect();
-    let selector = NodeSelector { node_selector_terms: terms };
-    (!selector.node_selector_terms.is_empty())
-        .then_some(VolumeNodeAffinity { required: Some(selector) })
+        let requirements = topology.segments.into_iter().map(|(key, value)| {
+            NodeSelectorRequirement { key, operator: "In".to_owned(), values: Some(vec![value]) }
+        });
+        terms.push(NodeSelectorTerm {
+            match_expressions: Some(requirements.collect()),
+            ..NodeSelectorTerm::default()
+        });
+    }
+    if terms.is_empty() {
+        return None;
+    }
+    Some(VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms: terms }) })
 }
 
 #[cfg(test)]
@@ -357,8 +393,8 @@ mod tests {
 
     /// Builds the request for an example PVC, after replacing some fields of its spec and of its
     /// StorageClass.
-    fn example_request(spec: Value, class: Value) -> ProvisioningRequest {
-        let mut claim = json!({
+    fn example_request(spec_changes: Value, class_changes: Value) -> ProvisioningRequest {
+        let mut pvc = json!({
             "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
             "spec": {
                 "accessModes": ["ReadWriteOnce"],
@@ -367,21 +403,21 @@ mod tests {
                 "volumeMode": "Filesystem",
             },
         });
-        let mut all = json!({
+        let mut class = json!({
             "metadata": {"name": "loop"},
             "provisioner": "loop.csi.internal",
             "parameters": {"csi.storage.k8s.io/fstype": "ext4", "thin": "false"},
             "reclaimPolicy": "Delete",
             "volumeBindingMode": "WaitForFirstConsumer",
         });
-        let merge = |into: &mut Value, changes: Value| {
-            into.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        let merge = |object: &mut Value, changes: Value| {
+            object.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         };
-        merge(&mut claim["spec"], spec);
-        merge(&mut all, class);
+        merge(&mut pvc["spec"], spec_changes);
+        merge(&mut class, class_changes);
         ProvisioningRequest::new(
-            from_value(claim).unwrap(),
-            from_value(all).unwrap(),
+            from_value(pvc).unwrap(),
+            from_value(class).unwrap(),
             &ResolvedConfig::default(),
         )
         .unwrap()
@@ -389,15 +425,18 @@ mod tests {
 
     /// Builds the CreateVolume request for an example PVC, after replacing some fields of its spec
     /// and of its StorageClass.
-    fn csi_request_for(spec: Value, class: Value) -> Result<CreateVolumeRequest, String> {
-        example_request(spec, class)
+    fn csi_request_for(
+        spec_changes: Value,
+        class_changes: Value,
+    ) -> Result<CreateVolumeRequest, String> {
+        example_request(spec_changes, class_changes)
             .to_create_volume_request(&local_driver(), &ResolvedConfig::default())
     }
 
     #[test]
     fn an_ordinary_pvc_gives_the_expected_create_volume_request_and_pv() {
-        let pending = example_request(json!({}), json!({"mountOptions": ["noatime"]}));
-        let here = vec![local_driver().local_topology().unwrap().clone()];
+        let provisioning = example_request(json!({}), json!({"mountOptions": ["noatime"]}));
+        let local_topology = vec![local_driver().local_topology().unwrap().clone()];
         let expected = CreateVolumeRequest {
             name: "pvc-f0e1".into(),
             capacity_range: Some(CapacityRange { required_bytes: 50 << 20, limit_bytes: 0 }),
@@ -411,20 +450,20 @@ mod tests {
             }],
             parameters: [("thin".into(), "false".into())].into(),
             accessibility_requirements: Some(TopologyRequirement {
-                requisite: here.clone(),
-                preferred: here.clone(),
+                requisite: local_topology.clone(),
+                preferred: local_topology.clone(),
             }),
             ..Default::default()
         };
         assert_eq!(
-            pending.to_create_volume_request(&local_driver(), &ResolvedConfig::default()),
+            provisioning.to_create_volume_request(&local_driver(), &ResolvedConfig::default()),
             Ok(expected)
         );
 
         let created = Volume {
             volume_id: "pvc-f0e1.node-1".into(),
             capacity_bytes: 64 << 20,
-            accessible_topology: here,
+            accessible_topology: local_topology,
             volume_context: [("pool".into(), "a".into())].into(),
             ..Default::default()
         };
@@ -474,31 +513,36 @@ mod tests {
             },
         });
         assert_eq!(
-            to_value(pending.to_pv(&local_driver(), &ResolvedConfig::default(), created)).unwrap(),
+            to_value(provisioning.to_pv(&local_driver(), &ResolvedConfig::default(), created))
+                .unwrap(),
             expected
         );
     }
 
     #[test]
     fn a_raw_block_pvc_gets_a_pv_without_a_filesystem_type() {
-        let pending = example_request(json!({"volumeMode": "Block"}), json!({}));
-        let request =
-            pending.to_create_volume_request(&local_driver(), &ResolvedConfig::default()).unwrap();
+        let provisioning = example_request(json!({"volumeMode": "Block"}), json!({}));
+        let request = provisioning
+            .to_create_volume_request(&local_driver(), &ResolvedConfig::default())
+            .unwrap();
         let access = request.volume_capabilities[0].access_type.clone();
         assert_eq!(access, Some(AccessType::Block(BlockVolume {})));
-        // The driver does not know the size, so it is the one of the PVC.
-        let volume =
-            to_value(pending.to_pv(&local_driver(), &ResolvedConfig::default(), Volume::default()))
-                .unwrap();
-        assert_eq!(volume["spec"]["csi"].get("fsType"), None);
-        assert_eq!(volume["spec"]["capacity"]["storage"], "50Mi");
+        // The driver returns no size, so the PV gets the size that the PVC requests.
+        let pv = to_value(provisioning.to_pv(
+            &local_driver(),
+            &ResolvedConfig::default(),
+            Volume::default(),
+        ))
+        .unwrap();
+        assert_eq!(pv["spec"]["csi"].get("fsType"), None);
+        assert_eq!(pv["spec"]["capacity"]["storage"], "50Mi");
     }
 
     #[test]
     fn each_access_mode_of_a_pvc_becomes_one_volume_capability() {
         use Mode::*;
         let modes = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"];
-        let pending = example_request(json!({"accessModes": modes}), json!({}));
+        let provisioning = example_request(json!({"accessModes": modes}), json!({}));
         let mut driver = local_driver();
         for expected in [
             [
@@ -510,8 +554,11 @@ mod tests {
             [SingleNodeWriter, SingleNodeWriter, MultiNodeReaderOnly, MultiNodeMultiWriter],
         ] {
             let request =
-                pending.to_create_volume_request(&driver, &ResolvedConfig::default()).unwrap();
-            let modes = request.volume_capabilities.iter().map(|it| it.access_mode.unwrap().mode());
+                provisioning.to_create_volume_request(&driver, &ResolvedConfig::default()).unwrap();
+            let modes = request
+                .volume_capabilities
+                .iter()
+                .map(|capability| capability.access_mode.unwrap().mode());
             assert_eq!(modes.collect::<Vec<_>>(), expected);
             driver.capabilities.clear();
         }
@@ -519,9 +566,11 @@ mod tests {
 
     #[test]
     fn a_selector_an_invalid_size_a_forbidden_node_or_two_fs_types_fail_the_request() {
-        let (key, ours, other) = (NODE_TOPOLOGY_KEY, "node-1", "node-2");
+        let key = NODE_TOPOLOGY_KEY;
+        let local_node = "node-1";
+        let other_node = "node-2";
         let allowed = |node| json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": key, "values": [node]}]}]});
-        assert!(csi_request_for(json!({}), allowed(ours)).is_ok());
+        assert!(csi_request_for(json!({}), allowed(local_node)).is_ok());
         for (spec, class, expected) in [
             (
                 json!({"selector": {"matchLabels": {"a": "b"}}}),
@@ -529,7 +578,11 @@ mod tests {
                 "a PVC with a selector cannot be provisioned",
             ),
             (json!({"resources": {"requests": {"storage": "x"}}}), json!({}), "invalid size \"x\""),
-            (json!({}), allowed(other), "the StorageClass does not allow volumes on this node"),
+            (
+                json!({}),
+                allowed(other_node),
+                "the StorageClass does not allow volumes on this node",
+            ),
             (
                 json!({}),
                 json!({"parameters": {"csi.storage.k8s.io/fstype": "xfs", "FSType": "ext4"}}),
@@ -543,7 +596,7 @@ mod tests {
     /// As with external-provisioner, the driver also gets the deprecated parameter `fstype`.
     #[test]
     fn the_filesystem_type_comes_from_the_storage_class_or_else_from_the_default() {
-        for (parameters, fs_type, rest) in [
+        for (parameters, fs_type, parameter_count) in [
             (json!({"csi.storage.k8s.io/fstype": "xfs"}), "xfs", 0),
             (json!({"fstype": "xfs"}), "xfs", 1),
             (json!({"FsType": "xfs"}), "xfs", 1),
@@ -558,7 +611,7 @@ mod tests {
             let Some(AccessType::Mount(mount)) = &request.volume_capabilities[0].access_type else {
                 panic!("{request:?}");
             };
-            assert_eq!((&*mount.fs_type, request.parameters.len()), (fs_type, rest));
+            assert_eq!((&*mount.fs_type, request.parameters.len()), (fs_type, parameter_count));
         }
     }
 }

@@ -4,7 +4,7 @@ use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::VolumeContentSource;
 use csi_proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use k8s_openapi::api::core::v1::{
-    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
 };
 use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
@@ -13,14 +13,13 @@ use crate::api::error::ReconcileError;
 use crate::api::event_cause::FailureCause;
 use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::objects::Api;
-use crate::volumes::migration::InTreePlugin;
-
 use crate::api::quantity;
-use crate::api::snapshot_types::{self, SnapshotContent, VolumeSnapshot};
+use crate::api::snapshot_types::{self, SnapshotContent, SnapshotKind, VolumeSnapshot};
 use crate::api::well_known_names::{
     ALLOW_MODE_CHANGE_ANNOTATION, CLONE_FINALIZER, RESTORE_FINALIZER, parse_go_bool,
 };
 use crate::volumes::driver_info::DriverInfo;
+use crate::volumes::migration::InTreePlugin;
 use crate::volumes::ownership::ObjectOwner;
 
 /// The kind of object from which a new volume gets its data.
@@ -41,8 +40,10 @@ pub(super) struct ResolvedSource {
     uid: Option<String>,
     /// The driver's ID of the source volume or snapshot.
     handle: String,
-    /// Whether it is this node that can copy it, and so protects it meanwhile.
-    pub(super) is_here: bool,
+    /// Whether this process can copy the source, and therefore protects the source with a
+    /// finalizer. The field is false for a source on another node.
+    #[serde(rename = "is_here")]
+    pub(super) is_managed_here: bool,
 }
 
 /// The data source that the spec of a PVC names.
@@ -61,23 +62,29 @@ impl PvcDataSource {
     ///
     /// Fails for a source in another namespace, which is not supported.
     pub(super) fn from_pvc_spec(spec: &PersistentVolumeClaimSpec) -> Result<Self, String> {
-        let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
-            (Some(source), _) => (&source.api_group, &source.kind, &source.name),
-            (None, Some(source)) if source.namespace.as_ref().is_some_and(|it| !it.is_empty()) => {
-                return Err(
-                    "sources in another namespace need the upstream csi-provisioner".to_owned()
-                );
-            }
-            (None, Some(source)) => (&source.api_group, &source.kind, &source.name),
-            (None, None) => return Ok(Self::Empty),
-        };
-        Ok(match (group.as_deref().unwrap_or_default(), &**kind) {
+        if let Some(source) = &spec.data_source {
+            return Ok(Self::from_reference(
+                source.api_group.as_deref(),
+                &source.kind,
+                &source.name,
+            ));
+        }
+        let Some(source) = &spec.data_source_ref else { return Ok(Self::Empty) };
+        if source.namespace.as_ref().is_some_and(|namespace| !namespace.is_empty()) {
+            return Err("sources in another namespace need the upstream csi-provisioner".to_owned());
+        }
+        Ok(Self::from_reference(source.api_group.as_deref(), &source.kind, &source.name))
+    }
+
+    /// Classifies the object that a PVC names as its data source.
+    fn from_reference(api_group: Option<&str>, kind: &str, name: &str) -> Self {
+        match (api_group.unwrap_or_default(), kind) {
             (snapshot_types::SNAPSHOT_API_GROUP, "VolumeSnapshot") => {
-                Self::CloneOrRestore(SourceKind::Snapshot, name.clone())
+                Self::CloneOrRestore(SourceKind::Snapshot, name.to_owned())
             }
-            ("", "PersistentVolumeClaim") => Self::CloneOrRestore(SourceKind::Pvc, name.clone()),
-            _ => Self::Populator(kind.clone()),
-        })
+            ("", "PersistentVolumeClaim") => Self::CloneOrRestore(SourceKind::Pvc, name.to_owned()),
+            _ => Self::Populator(kind.to_owned()),
+        }
     }
 }
 
@@ -87,10 +94,11 @@ pub(super) struct RequestedVolume<'a> {
     pub(super) driver: &'a DriverInfo,
     /// The namespace of the new PVC, which is also the namespace of the source.
     pub(super) namespace: &'a str,
-    pub(super) size: i64,
-    pub(super) mode: &'a str,
-    /// Whether a snapshot may have another mode, whatever its content says.
-    pub(super) may_convert: bool,
+    pub(super) size_bytes: i64,
+    pub(super) volume_mode: &'a str,
+    /// Whether a snapshot with another volume mode may be restored, even if its
+    /// VolumeSnapshotContent lacks the annotation that allows this.
+    pub(super) may_convert_mode: bool,
 }
 
 impl ResolvedSource {
@@ -101,37 +109,11 @@ impl ResolvedSource {
         name: &str,
         target: RequestedVolume<'_>,
     ) -> Result<Self, ReconcileError> {
-        let driver = target.driver;
-        let (uid, handle, is_here) = match kind {
-            SourceKind::Snapshot => {
-                let snapshots = Api::<VolumeSnapshot>::namespaced(client.clone(), target.namespace);
-                let Some(snapshot) = snapshots.get_opt(name).await? else {
-                    return Err(missing_dependency_error(format!(
-                        "VolumeSnapshot {name} does not exist"
-                    )));
-                };
-                let content = read_snapshot_content(client, &snapshot).await?;
-                let owner = content
-                    .as_ref()
-                    .map(|it| driver.owner_of_snapshot_content(&it.spec.driver, it));
-                let is_here = owner != Some(ObjectOwner::OtherNode);
-                (snapshot.uid(), check_restore_source(&snapshot, content.as_ref(), target), is_here)
-            }
-            SourceKind::Pvc => {
-                let claims =
-                    Api::<PersistentVolumeClaim>::namespaced(client.clone(), target.namespace);
-                let Some(claim) = claims.get_opt(name).await? else {
-                    return Err(missing_dependency_error(format!("PVC {name} does not exist")));
-                };
-                let volume = read_bound_pv(client, &claim).await?;
-                let is_here = volume
-                    .as_ref()
-                    .is_some_and(|it| driver.owner_of_pv(it) == ObjectOwner::ThisProcess);
-                (claim.uid(), check_clone_source(&claim, volume.as_ref(), target), is_here)
-            }
-        };
         let key = ObjectKey { namespace: target.namespace.to_owned(), name: name.to_owned() };
-        Ok(Self { kind, key, uid, handle: handle?, is_here })
+        match kind {
+            SourceKind::Snapshot => Self::resolve_snapshot(client, key, target).await,
+            SourceKind::Pvc => Self::resolve_pvc(client, key, target).await,
+        }
     }
 
     /// Returns the ID of the source PVC or VolumeSnapshot.
@@ -148,6 +130,44 @@ impl ResolvedSource {
         };
         VolumeContentSource { r#type: Some(source) }
     }
+
+    /// Reads a VolumeSnapshot and its content, and checks that the snapshot can be restored.
+    async fn resolve_snapshot(
+        client: &Client,
+        key: ObjectKey,
+        target: RequestedVolume<'_>,
+    ) -> Result<Self, ReconcileError> {
+        let name = &key.name;
+        let snapshot_api = Api::<VolumeSnapshot>::namespaced(client.clone(), &key.namespace);
+        let Some(snapshot) = snapshot_api.get_opt(name).await? else {
+            return Err(missing_dependency_error(format!("VolumeSnapshot {name} does not exist")));
+        };
+        let content = read_snapshot_content(client, &snapshot).await?;
+        let owner = content
+            .as_ref()
+            .map(|content| target.driver.owner_of_snapshot_content(&content.spec.driver, content));
+        let is_managed_here = owner != Some(ObjectOwner::OtherNode);
+        let handle = check_restore_source(&snapshot, content.as_ref(), target)?;
+        Ok(Self { kind: SourceKind::Snapshot, key, uid: snapshot.uid(), handle, is_managed_here })
+    }
+
+    /// Reads a source PVC and its PV, and checks that the volume can be cloned.
+    async fn resolve_pvc(
+        client: &Client,
+        key: ObjectKey,
+        target: RequestedVolume<'_>,
+    ) -> Result<Self, ReconcileError> {
+        let name = &key.name;
+        let pvc_api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &key.namespace);
+        let Some(pvc) = pvc_api.get_opt(name).await? else {
+            return Err(missing_dependency_error(format!("PVC {name} does not exist")));
+        };
+        let pv = read_bound_pv(client, &pvc).await?;
+        let is_managed_here =
+            pv.as_ref().is_some_and(|pv| target.driver.owner_of_pv(pv) == ObjectOwner::ThisProcess);
+        let handle = check_clone_source(&pvc, pv.as_ref(), target)?;
+        Ok(Self { kind: SourceKind::Pvc, key, uid: pvc.uid(), handle, is_managed_here })
+    }
 }
 
 /// Reads the VolumeSnapshotContent that a VolumeSnapshot is bound to, if it exists.
@@ -155,18 +175,17 @@ pub(super) async fn read_snapshot_content(
     client: &Client,
     snapshot: &VolumeSnapshot,
 ) -> Result<Option<SnapshotContent>, ReconcileError> {
-    match snapshot.status.as_ref().and_then(|it| it.bound_volume_snapshot_content_name.as_ref()) {
-        Some(name) => Ok(Api::all_with(client.clone(), &Default::default()).get_opt(name).await?),
-        None => Ok(None),
-    }
+    let Some(status) = &snapshot.status else { return Ok(None) };
+    let Some(name) = &status.bound_volume_snapshot_content_name else { return Ok(None) };
+    Ok(Api::all_with(client.clone(), &SnapshotKind::Single).get_opt(name).await?)
 }
 
 /// Reads the PV that a PVC is bound to, if it exists.
 pub(super) async fn read_bound_pv(
     client: &Client,
-    claim: &PersistentVolumeClaim,
+    pvc: &PersistentVolumeClaim,
 ) -> Result<Option<PersistentVolume>, ReconcileError> {
-    match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) {
+    match pvc.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) {
         Some(name) => Ok(Api::all(client.clone()).get_opt(name).await?),
         None => Ok(None),
     }
@@ -176,7 +195,7 @@ pub(super) async fn read_bound_pv(
 /// clone or restore.
 fn is_deleted_without_finalizer(object: &impl ResourceExt, finalizer: &str) -> bool {
     object.meta().deletion_timestamp.is_some()
-        && !object.finalizers().iter().any(|it| it == finalizer)
+        && !object.finalizers().iter().any(|name| name == finalizer)
 }
 
 /// Checks that a VolumeSnapshot can be restored to the new volume, and returns the snapshot handle.
@@ -186,90 +205,98 @@ fn check_restore_source(
     target: RequestedVolume<'_>,
 ) -> Result<String, ReconcileError> {
     let name = snapshot.name_any();
-    let RequestedVolume { driver, size, mode, .. } = target;
+    let RequestedVolume { driver, size_bytes, volume_mode, .. } = target;
     if !driver.has_capability(ControllerCapability::CreateDeleteSnapshot) {
         return Err("the driver does not support snapshots".into());
     }
     if is_deleted_without_finalizer(snapshot, RESTORE_FINALIZER) {
         return Err(format!("VolumeSnapshot {name} is being deleted").into());
     }
-    let content = content.filter(|it| it.spec.snapshot_ref.uid == snapshot.metadata.uid);
-    let status = snapshot.status.clone().unwrap_or_default();
-    let handle = content.and_then(|content| content.status.as_ref()?.snapshot_handle.clone());
-    let (Some(content), Some(handle), Some(true)) = (content, handle, status.ready_to_use) else {
-        return Err(ReconcileError::Blocked(
-            FailureCause::SnapshotNotReady,
-            format!("VolumeSnapshot {name} is not ready"),
-        ));
+    let not_ready = || {
+        let message = format!("VolumeSnapshot {name} is not ready");
+        ReconcileError::Blocked(FailureCause::SnapshotNotReady, message)
     };
-    if driver.owner_of_snapshot_content(&content.spec.driver, content) == ObjectOwner::OtherDriver {
-        return Err(
-            format!("VolumeSnapshot {name} belongs to the driver {}", content.spec.driver).into()
-        );
+    let status = snapshot.status.clone().unwrap_or_default();
+    if status.ready_to_use != Some(true) {
+        return Err(not_ready());
     }
-    let min_size =
+    let content = content
+        .filter(|content| content.spec.snapshot_ref.uid == snapshot.metadata.uid)
+        .ok_or_else(not_ready)?;
+    let content_status = content.status.as_ref().ok_or_else(not_ready)?;
+    let handle = content_status.snapshot_handle.clone().ok_or_else(not_ready)?;
+    let content_driver = &content.spec.driver;
+    if driver.owner_of_snapshot_content(content_driver, content) == ObjectOwner::OtherDriver {
+        return Err(format!("VolumeSnapshot {name} belongs to the driver {content_driver}").into());
+    }
+    let min_bytes =
         status.restore_size.as_ref().and_then(quantity::quantity_to_bytes).unwrap_or_default();
-    if size < min_size {
-        let min_size = quantity::bytes_to_quantity(min_size).0;
+    if size_bytes < min_bytes {
+        let min_size = quantity::bytes_to_quantity(min_bytes).0;
         return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}").into());
     }
-    let has_other_mode = content.spec.source_volume_mode.as_ref().is_some_and(|it| it != mode);
-    let may_change =
-        content.annotations().get(ALLOW_MODE_CHANGE_ANNOTATION).and_then(|it| parse_go_bool(it))
-            == Some(true);
-    if has_other_mode && !may_change && !target.may_convert {
-        return Err(format!(
-            "VolumeSnapshot {name} has another volume mode, and its VolumeSnapshotContent lacks the annotation {ALLOW_MODE_CHANGE_ANNOTATION}: \"true\""
-        ).into());
+    let has_other_mode =
+        content.spec.source_volume_mode.as_ref().is_some_and(|mode| mode != volume_mode);
+    let annotation = content.annotations().get(ALLOW_MODE_CHANGE_ANNOTATION);
+    let allows_mode_change = annotation.and_then(|value| parse_go_bool(value)) == Some(true);
+    if has_other_mode && !allows_mode_change && !target.may_convert_mode {
+        let message = format!(
+            "VolumeSnapshot {name} has another volume mode, and its VolumeSnapshotContent lacks \
+             the annotation {ALLOW_MODE_CHANGE_ANNOTATION}: \"true\""
+        );
+        return Err(message.into());
     }
     Ok(handle)
 }
 
 /// Checks that a PVC can be cloned to the new volume, and returns the source's volume handle.
 fn check_clone_source(
-    claim: &PersistentVolumeClaim,
-    volume: Option<&PersistentVolume>,
+    pvc: &PersistentVolumeClaim,
+    pv: Option<&PersistentVolume>,
     target: RequestedVolume<'_>,
 ) -> Result<String, ReconcileError> {
-    let name = claim.name_any();
-    let RequestedVolume { driver, size, mode, .. } = target;
+    let name = pvc.name_any();
+    let RequestedVolume { driver, size_bytes, volume_mode, .. } = target;
     if !driver.has_capability(ControllerCapability::CloneVolume) {
         return Err("the driver cannot clone volumes".into());
     }
-    if is_deleted_without_finalizer(claim, CLONE_FINALIZER) {
+    if is_deleted_without_finalizer(pvc, CLONE_FINALIZER) {
         return Err(format!("PVC {name} is being deleted").into());
     }
-    let owner = volume.map(|it| driver.owner_of_pv(it));
-    let volume = volume.and_then(|volume| volume.spec.as_ref()).filter(|volume| {
-        volume.claim_ref.as_ref().is_some_and(|reference| reference.uid == claim.metadata.uid)
-    });
-    let is_bound = claim.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Bound"));
-    let Some(volume) = volume.filter(|_| is_bound) else {
-        return Err(missing_dependency_error(format!("PVC {name} has no volume yet")));
+    let is_bound =
+        pvc.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"));
+    let refers_to_pvc = |pv_spec: &PersistentVolumeSpec| {
+        pv_spec.claim_ref.as_ref().is_some_and(|claim_ref| claim_ref.uid == pvc.metadata.uid)
     };
-    if InTreePlugin::from_pv_spec(volume).is_some() {
+    let pv_spec = match pv.and_then(|pv| pv.spec.as_ref()) {
+        Some(pv_spec) if is_bound && refers_to_pvc(pv_spec) => pv_spec,
+        _ => return Err(missing_dependency_error(format!("PVC {name} has no volume yet"))),
+    };
+    if InTreePlugin::from_pv_spec(pv_spec).is_some() {
         return Err(format!("PVC {name} has an in-tree volume, which cannot be cloned").into());
     }
-    let csi = volume.csi.as_ref().filter(|_| owner != Some(ObjectOwner::OtherDriver));
-    let Some(csi) = csi else {
-        return Err(format!("the volume of PVC {name} belongs to another driver").into());
+    let is_of_other_driver =
+        pv.is_some_and(|pv| driver.owner_of_pv(pv) == ObjectOwner::OtherDriver);
+    let csi = match &pv_spec.csi {
+        Some(csi) if !is_of_other_driver => csi,
+        _ => return Err(format!("the volume of PVC {name} belongs to another driver").into()),
     };
-    if volume.volume_mode.as_deref().unwrap_or("Filesystem") != mode {
+    if pv_spec.volume_mode.as_deref().unwrap_or("Filesystem") != volume_mode {
         return Err(format!("PVC {name} has another volume mode").into());
     }
-    let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
-    let min_size =
-        requests.and_then(|it| quantity::quantity_to_bytes(it.get("storage")?)).unwrap_or_default();
-    if size < min_size {
-        let min_size = quantity::bytes_to_quantity(min_size).0;
+    let requests = pvc.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
+    let source_size = requests.and_then(|requests| requests.get("storage"));
+    let min_bytes = source_size.and_then(quantity::quantity_to_bytes).unwrap_or_default();
+    if size_bytes < min_bytes {
+        let min_size = quantity::bytes_to_quantity(min_bytes).0;
         return Err(format!("a clone of PVC {name} needs at least {min_size}").into());
     }
     Ok(csi.volume_handle.clone())
 }
 
 /// Returns the error for a PVC whose source does not exist yet or has no volume yet.
-fn missing_dependency_error(reason: String) -> ReconcileError {
-    ReconcileError::Blocked(FailureCause::DependencyMissing, reason)
+fn missing_dependency_error(message: String) -> ReconcileError {
+    ReconcileError::Blocked(FailureCause::DependencyMissing, message)
 }
 
 #[cfg(test)]
@@ -328,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_restore_is_rejected_unless_the_snapshot_is_ready_and_fits_the_new_volume() {
-        let check = |size: i64, mode: &str, change: fn(&mut Value)| {
+        let check = |size_gib: i64, mode: &str, change: fn(&mut Value)| {
             let mut objects = json!({
                 "snapshot": {
                     "metadata": {"name": "s", "uid": "1"},
@@ -354,66 +381,69 @@ mod tests {
                 RequestedVolume {
                     driver: &driver,
                     namespace: "default",
-                    size: size << 30,
-                    mode,
-                    may_convert: false,
+                    size_bytes: size_gib << 30,
+                    volume_mode: mode,
+                    may_convert_mode: false,
                 },
             )
             .map_err(|error| error.to_string())
         };
-        let ok = Ok("snap-7".to_owned());
-        assert_eq!(check(2, "Filesystem", NO_CHANGE), ok);
+        let accepted = Ok("snap-7".to_owned());
+        assert_eq!(check(2, "Filesystem", NO_CHANGE), accepted);
         assert_eq!(
-            check(3, "Filesystem", |it| it["snapshot"]["status"]["restoreSize"] = Value::Null),
-            ok
+            check(3, "Filesystem", |objects| objects["snapshot"]["status"]["restoreSize"] =
+                Value::Null),
+            accepted
         );
-        let may_change: fn(&mut Value) = |it| {
-            it["content"]["metadata"]["annotations"][ALLOW_MODE_CHANGE_ANNOTATION] = json!("true");
+        let allow_mode_change: fn(&mut Value) = |objects| {
+            objects["content"]["metadata"]["annotations"][ALLOW_MODE_CHANGE_ANNOTATION] =
+                json!("true");
         };
-        assert_eq!(check(2, "Block", may_change), ok);
+        assert_eq!(check(2, "Block", allow_mode_change), accepted);
 
         let not_ready = "VolumeSnapshot s is not ready";
         let cases: [RejectionCase; 8] = [
             (1, "Filesystem", NO_CHANGE, "VolumeSnapshot s needs a volume of at least 2Gi"),
             (2, "Block", NO_CHANGE, "VolumeSnapshot s has another volume mode, and"),
-            (2, "Filesystem", |it| it["content"] = Value::Null, not_ready),
-            (2, "Filesystem", |it| it["content"]["status"] = Value::Null, not_ready),
+            (2, "Filesystem", |objects| objects["content"] = Value::Null, not_ready),
+            (2, "Filesystem", |objects| objects["content"]["status"] = Value::Null, not_ready),
             (
                 2,
                 "Filesystem",
-                |it| it["snapshot"]["status"]["readyToUse"] = json!(false),
+                |objects| objects["snapshot"]["status"]["readyToUse"] = json!(false),
                 not_ready,
             ),
             (
                 2,
                 "Filesystem",
-                |it| it["content"]["spec"]["volumeSnapshotRef"]["uid"] = json!("2"),
+                |objects| objects["content"]["spec"]["volumeSnapshotRef"]["uid"] = json!("2"),
                 not_ready,
             ),
             (
                 2,
                 "Filesystem",
-                |it| it["content"]["spec"]["driver"] = json!("other"),
+                |objects| objects["content"]["spec"]["driver"] = json!("other"),
                 "VolumeSnapshot s belongs to the driver other",
             ),
             (
                 2,
                 "Filesystem",
-                |it| {
-                    it["snapshot"]["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
+                |objects| {
+                    objects["snapshot"]["metadata"]["deletionTimestamp"] =
+                        json!("2026-01-02T03:04:05Z");
                 },
                 "VolumeSnapshot s is being deleted",
             ),
         ];
-        for (size, mode, change, expected) in cases {
-            let error = check(size, mode, change).unwrap_err();
+        for (size_gib, mode, change, expected) in cases {
+            let error = check(size_gib, mode, change).unwrap_err();
             assert!(error.starts_with(expected), "{error}");
         }
     }
 
     #[test]
     fn a_clone_is_rejected_unless_the_source_pvc_is_bound_and_fits_the_new_volume() {
-        let check = |size: i64, mode: &str, change: fn(&mut Value)| {
+        let check = |size_gib: i64, mode: &str, change: fn(&mut Value)| {
             let mut objects = json!({
                 "claim": {
                     "metadata": {"name": "c", "uid": "1"},
@@ -430,18 +460,18 @@ mod tests {
                 },
             });
             change(&mut objects);
-            let claim: PersistentVolumeClaim = from_value(objects["claim"].take()).unwrap();
-            let volume: Option<PersistentVolume> = from_value(objects["volume"].take()).unwrap();
+            let pvc: PersistentVolumeClaim = from_value(objects["claim"].take()).unwrap();
+            let pv: Option<PersistentVolume> = from_value(objects["volume"].take()).unwrap();
             let driver = driver_with_snapshots_and_clones();
             check_clone_source(
-                &claim,
-                volume.as_ref(),
+                &pvc,
+                pv.as_ref(),
                 RequestedVolume {
                     driver: &driver,
                     namespace: "default",
-                    size: size << 30,
-                    mode,
-                    may_convert: false,
+                    size_bytes: size_gib << 30,
+                    volume_mode: mode,
+                    may_convert_mode: false,
                 },
             )
             .map_err(|error| error.to_string())
@@ -450,34 +480,37 @@ mod tests {
         let cases: [RejectionCase; 7] = [
             (1, "Filesystem", NO_CHANGE, "a clone of PVC c needs at least 2Gi"),
             (2, "Block", NO_CHANGE, "PVC c has another volume mode"),
-            (2, "Filesystem", |it| it["volume"] = Value::Null, "PVC c has no volume yet"),
+            (2, "Filesystem", |objects| objects["volume"] = Value::Null, "PVC c has no volume yet"),
             (
                 2,
                 "Filesystem",
-                |it| it["claim"]["status"]["phase"] = json!("Pending"),
+                |objects| objects["claim"]["status"]["phase"] = json!("Pending"),
                 "PVC c has no volume yet",
             ),
             (
                 2,
                 "Filesystem",
-                |it| it["volume"]["spec"]["claimRef"]["uid"] = json!("2"),
+                |objects| objects["volume"]["spec"]["claimRef"]["uid"] = json!("2"),
                 "PVC c has no volume yet",
             ),
             (
                 2,
                 "Filesystem",
-                |it| it["volume"]["spec"]["csi"]["driver"] = json!("other"),
+                |objects| objects["volume"]["spec"]["csi"]["driver"] = json!("other"),
                 "the volume of PVC c belongs to another driver",
             ),
             (
                 2,
                 "Filesystem",
-                |it| it["claim"]["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z"),
+                |objects| {
+                    objects["claim"]["metadata"]["deletionTimestamp"] =
+                        json!("2026-01-02T03:04:05Z");
+                },
                 "PVC c is being deleted",
             ),
         ];
-        for (size, mode, change, expected) in cases {
-            assert_eq!(check(size, mode, change).unwrap_err(), expected);
+        for (size_gib, mode, change, expected) in cases {
+            assert_eq!(check(size_gib, mode, change).unwrap_err(), expected);
         }
     }
 }

@@ -60,25 +60,25 @@ const UPDATE_STEP: &str = "update";
 
 /// Starts the reconciler that deletes volumes, and feeds its queue from the watch of PVs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let attaches = context.driver.has_capability(ControllerCapability::PublishUnpublishVolume);
-    let worker = DeletionReconciler {
+    let driver_attaches =
+        context.driver.has_capability(ControllerCapability::PublishUnpublishVolume);
+    let reconciler = DeletionReconciler {
         context: context.clone(),
-        attached: attaches.then(|| watches.attached_pvs()),
+        attached_pvs: driver_attaches.then(|| watches.attached_pvs()),
         references: PvReferenceIndex::watch(context, watches),
     };
-    let queue = WorkQueue::start(context, watches, Arc::new(worker));
-    if attaches {
+    let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
+    if driver_attaches {
         queue.wake_pvs_on_detach(watches);
     }
-    let (driver, protects) = (Arc::clone(&context.driver), context.config.features.pv_finalizer);
+    let driver = Arc::clone(&context.driver);
+    let uses_finalizer = context.config.features.pv_finalizer;
     watches.pv_listeners.push(Box::new(move |event| match event {
-        Event::Apply(volume) | Event::InitApply(volume) => {
-            queue.on_watch_event(
-                volume,
-                next_step(volume, &driver, protects) != DeletionStep::Nothing,
-            );
+        Event::Apply(pv) | Event::InitApply(pv) => {
+            let needs_work = next_step(pv, &driver, uses_finalizer) != DeletionStep::Nothing;
+            queue.on_watch_event(pv, needs_work);
         }
-        Event::Delete(volume) => queue.add_or_cancel(ObjectId::from_object(volume), false),
+        Event::Delete(pv) => queue.add_or_cancel(ObjectId::from_object(pv), false),
         Event::Init | Event::InitDone => {}
     }));
 }
@@ -86,8 +86,8 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 /// The reconciler that deletes the volumes of released PVs, and updates finalizers and labels.
 struct DeletionReconciler {
     context: ControllerContext,
-    /// Which volumes are attached, if the driver attaches them.
-    attached: Option<AttachedPvs>,
+    /// The PVs that have a VolumeAttachment, or None if the driver does not attach volumes.
+    attached_pvs: Option<AttachedPvs>,
     references: PvReferenceIndex,
 }
 
@@ -106,42 +106,40 @@ enum DeletionStep {
 }
 
 /// Decides the next action for a PV. A PV that this process may not delete needs no action.
-fn next_step(volume: &PersistentVolume, driver: &DriverInfo, protects: bool) -> DeletionStep {
-    let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else {
-        return DeletionStep::Nothing;
-    };
-    if !driver.may_delete_pv(volume) {
+fn next_step(pv: &PersistentVolume, driver: &DriverInfo, uses_finalizer: bool) -> DeletionStep {
+    let Some(spec) = &pv.spec else { return DeletionStep::Nothing };
+    let Some(status) = &pv.status else { return DeletionStep::Nothing };
+    if !driver.may_delete_pv(pv) {
         return DeletionStep::Nothing;
     }
-    let is_protected = volume.finalizers().iter().any(|it| it == PROVISIONER_FINALIZER);
-    let is_being_deleted = volume.metadata.deletion_timestamp.is_some();
+    let has_finalizer = pv.finalizers().iter().any(|name| name == PROVISIONER_FINALIZER);
+    let is_being_deleted = pv.metadata.deletion_timestamp.is_some();
     match (spec.persistent_volume_reclaim_policy.as_deref(), status.phase.as_deref()) {
-        (Some("Delete"), Some("Released")) if is_protected || !is_being_deleted => {
+        (Some("Delete"), Some("Released")) if has_finalizer || !is_being_deleted => {
             DeletionStep::DeleteVolume
         }
-        (Some("Delete"), Some("Bound")) if protects && !is_protected && !is_being_deleted => {
+        (Some("Delete"), Some("Bound"))
+            if uses_finalizer && !has_finalizer && !is_being_deleted =>
+        {
             DeletionStep::AddFinalizer
         }
-        (Some("Retain" | "Recycle"), _) if is_protected => DeletionStep::RemoveFinalizer,
-        _ if driver.local_node().is_some()
-            && !driver.matches_ownership_labels(volume.labels())
-            && !is_labelled_since_creation(volume) =>
-        {
-            DeletionStep::AddOwnershipLabels
+        (Some("Retain" | "Recycle"), _) if has_finalizer => DeletionStep::RemoveFinalizer,
+        _ => {
+            let needs_labels = driver.local_node().is_some()
+                && !driver.matches_ownership_labels(pv.labels())
+                && !is_labelled_since_creation(pv);
+            if needs_labels { DeletionStep::AddOwnershipLabels } else { DeletionStep::Nothing }
         }
-        _ => DeletionStep::Nothing,
     }
 }
 
 /// Returns whether some node has added its ownership labels to this very PV object.
 ///
 /// A PV that was deleted and created again has the labels of the earlier object, but a new UID.
-fn is_labelled_since_creation(volume: &PersistentVolume) -> bool {
-    volume.labels().contains_key(DRIVER_NAME_LABEL)
-        && volume
-            .annotations()
-            .get(LABELLED_UID_ANNOTATION)
-            .is_some_and(|uid| Some(uid) == volume.meta().uid.as_ref())
+fn is_labelled_since_creation(pv: &PersistentVolume) -> bool {
+    let labelled_uid = pv.annotations().get(LABELLED_UID_ANNOTATION);
+    pv.labels().contains_key(DRIVER_NAME_LABEL)
+        && labelled_uid.is_some_and(|uid| Some(uid) == pv.meta().uid.as_ref())
 }
 
 impl Reconciler for DeletionReconciler {
@@ -153,66 +151,53 @@ impl Reconciler for DeletionReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, config, events, .. } = &self.context;
-        let (volumes, name) = (Api::<PersistentVolume>::all(client.clone()), &id.key.name);
+        let pv_api = Api::<PersistentVolume>::all(client.clone());
+        let pv_name = &id.key.name;
         if self.references.is_listing() {
             return Err(attempts.requeue_after(LIST_POLL_INTERVAL));
         }
-        // What the watch has seen may be old, and a deleted volume does not come back.
-        let volume = volumes.get(name).await?;
-        let step = next_step(&volume, driver, config.features.pv_finalizer);
-        if step == DeletionStep::DeleteVolume && self.is_attached(&volume).await? {
+        // The PV is read again, because the watch may be late and a deletion cannot be undone.
+        let pv = pv_api.get(pv_name).await?;
+        let step = next_step(&pv, driver, config.features.pv_finalizer);
+        if step == DeletionStep::DeleteVolume && self.is_attached(&pv).await? {
             attempts.begin_step("wait", &id.uid)?;
-            events.emit_normal(
-                volume.object_ref(&()),
-                "VolumeDelete",
-                "Waiting until the volume is detached",
-            );
+            let message = "Waiting until the volume is detached";
+            events.emit_normal(pv.object_ref(&()), "VolumeDelete", message);
             return Err(attempts.requeue_after(DETACH_POLL_INTERVAL));
         }
         match step {
             DeletionStep::Nothing => Ok(()),
             DeletionStep::AddFinalizer | DeletionStep::RemoveFinalizer => {
-                attempts.begin_step(UPDATE_STEP, &(&id.uid, step == DeletionStep::AddFinalizer))?;
-                merge_finalizer(
-                    client,
-                    &volume,
-                    PROVISIONER_FINALIZER,
-                    step == DeletionStep::AddFinalizer,
-                )
-                .await
+                let wants_finalizer = step == DeletionStep::AddFinalizer;
+                attempts.begin_step(UPDATE_STEP, &(&id.uid, wants_finalizer))?;
+                merge_finalizer(client, &pv, PROVISIONER_FINALIZER, wants_finalizer).await
             }
             DeletionStep::AddOwnershipLabels => {
                 attempts.begin_step(UPDATE_STEP, &id.uid)?;
                 let patch = json!({"metadata": {
-                    "uid": volume.uid(),
+                    "uid": pv.uid(),
                     "labels": driver.ownership_labels(),
-                    "annotations": {LABELLED_UID_ANNOTATION: volume.uid()},
+                    "annotations": {LABELLED_UID_ANNOTATION: pv.uid()},
                 }});
-                Ok(volumes.patch(name, &Patch::Merge(patch)).await.map(drop)?)
+                pv_api.patch(pv_name, &Patch::Merge(patch)).await?;
+                Ok(())
             }
             DeletionStep::DeleteVolume => {
                 attempts.begin_step("delete", &id.uid)?;
-                call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
-                self.delete_in_driver(&volume).await?;
-                let preconditions =
-                    Some(Preconditions { uid: volume.uid(), resource_version: None });
-                let parameters = DeleteParams { preconditions, ..DeleteParams::default() };
-                volumes
-                    .delete(name, &parameters)
-                    .await
-                    .map_err(ReconcileError::from_write_error)?;
-                merge_finalizer(client, &volume, PROVISIONER_FINALIZER, false).await
+                call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&pv));
+                self.delete_in_driver(&pv).await?;
+                let preconditions = Some(Preconditions { uid: pv.uid(), resource_version: None });
+                let params = DeleteParams { preconditions, ..DeleteParams::default() };
+                pv_api.delete(pv_name, &params).await.map_err(ReconcileError::from_write_error)?;
+                merge_finalizer(client, &pv, PROVISIONER_FINALIZER, false).await
             }
         }
     }
 
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let reason = if step == UPDATE_STEP { "VolumeFailedUpdate" } else { "VolumeFailedDelete" };
-        self.context.events.emit_warning(
-            id.object_reference::<PersistentVolume>(&()),
-            reason,
-            error,
-        );
+        let pv_ref = id.object_reference::<PersistentVolume>(&());
+        self.context.events.emit_warning(pv_ref, reason, error);
     }
 }
 
@@ -220,7 +205,7 @@ impl DeletionReconciler {
     /// Calls DeleteVolume for the volume of a released PV.
     ///
     /// If another PV needs the volume, this emits a warning and succeeds without the call.
-    async fn delete_in_driver(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
+    async fn delete_in_driver(&self, pv: &PersistentVolume) -> Result<(), ReconcileError> {
         let ControllerContext {
             client,
             driver,
@@ -232,54 +217,58 @@ impl DeletionReconciler {
             ..
         } = &self.context;
         driver_watch.check_ready()?;
-        let (start, csi) = (Instant::now(), csi_conversion::csi_source(volume)?);
-        let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
-        let labels = [("class", class.unwrap_or_default())];
-        let (secrets, missing) =
-            match secrets::read_secret(client, self.deletion_secret_ref(volume).await?.as_ref())
-                .await
-            {
-                // It may have gone with the PVC's namespace, and not every driver needs it here.
-                Err(error @ (ReconcileError::Failed(_) | ReconcileError::Forbidden(_))) => {
-                    tracing::warn!(
-                        volume = volume.name_any(),
-                        "deleting without the secret: {error}"
-                    );
-                    (HashMap::new(), format!(" ({error})"))
-                }
-                secrets => (secrets?, String::new()),
-            };
-        if let Some(other) =
-            self.find_pv_using_volume(&csi.volume_handle, &volume.name_any()).await?
+        let started_at = Instant::now();
+        let csi = csi_conversion::csi_source(pv)?;
+        let class_name = pv.spec.as_ref().and_then(|spec| spec.storage_class_name.clone());
+        let metric_labels = [("class", class_name.unwrap_or_default())];
+
+        let secret_ref = self.deletion_secret_ref(pv).await?;
+        let mut missing_secret_note = String::new();
+        let secrets = match secrets::read_secret(client, secret_ref.as_ref()).await {
+            Ok(secrets) => secrets,
+            // The Secret may have been deleted with the PVC's namespace, and not every driver needs
+            // it for DeleteVolume.
+            Err(error @ (ReconcileError::Failed(_) | ReconcileError::Forbidden(_))) => {
+                tracing::warn!(volume = pv.name_any(), "deleting without the secret: {error}");
+                missing_secret_note = format!(" ({error})");
+                HashMap::new()
+            }
+            Err(error) => return Err(error),
+        };
+
+        if let Some(using_pv) =
+            self.find_pv_using_volume(&csi.volume_handle, &pv.name_any()).await?
         {
-            if other == volume.name_any() {
+            // This PV itself has changed or was attached since it was checked.
+            if using_pv == pv.name_any() {
                 return Err(ReconcileError::Conflict);
             }
-            // If this PV stayed, it would delete the volume later, although the other PV says Retain.
-            let text = format!(
-                "deleting only this PV, because PV {other} also refers to volume {}; that PV's \
+            // The released PV is still deleted. If it stayed, it would delete the volume later,
+            // even if the other PV has the reclaim policy Retain.
+            let message = format!(
+                "deleting only this PV, because PV {using_pv} also refers to volume {}; that PV's \
                  reclaim policy now decides whether the volume is deleted",
                 csi.volume_handle
             );
-            events.report_leak(volume.object_ref(&()), &text);
+            events.report_leak(pv.object_ref(&()), &message);
             return Ok(());
         }
+
         let request = DeleteVolumeRequest { volume_id: csi.volume_handle.clone(), secrets };
-        if let Err(error) =
-            driver_client.call(driver_client.controller().delete_volume(request)).await
-        {
+        let result = driver_client.call(driver_client.controller().delete_volume(request)).await;
+        if let Err(error) = result {
             if error.grpc_code() == Some(Code::FailedPrecondition)
                 && driver.local_node().is_some()
-                && was_just_released(volume, Timestamp::now())
+                && was_just_released(pv, Timestamp::now())
             {
                 return Err(ReconcileError::Pending("the volume may still be mounted"));
             }
-            metrics.deletion.record_failure(&labels);
-            return Err(format!("{error}{missing}").into());
+            metrics.deletion.record_failure(&metric_labels);
+            return Err(format!("{error}{missing_secret_note}").into());
         }
-        metrics.deletion.record_success(&labels, start.elapsed());
-        tracing::info!(volume = volume.name_any(), "volume deleted");
-        capacity_changes.add(CapacityChange::from_pv(volume));
+        metrics.deletion.record_success(&metric_labels, started_at.elapsed());
+        tracing::info!(volume = pv.name_any(), "volume deleted");
+        capacity_changes.add(CapacityChange::from_pv(pv));
         Ok(())
     }
 
@@ -289,46 +278,49 @@ impl DeletionReconciler {
     async fn find_pv_using_volume(
         &self,
         volume_id: &str,
-        released_pv: &str,
+        released_pv_name: &str,
     ) -> Result<Option<String>, ReconcileError> {
-        let may_be_shared =
-            self.references.may_be_shared(&self.context.driver, volume_id, released_pv);
-        if !may_be_shared.ok_or(ReconcileError::Conflict)? {
+        let may_be_shared = self
+            .references
+            .may_be_shared(&self.context.driver, volume_id, released_pv_name)
+            .ok_or(ReconcileError::Conflict)?;
+        if !may_be_shared {
             return Ok(None);
         }
-        for volume in &pv_references::list_pvs_of_volume(&self.context, volume_id).await? {
-            if pv_references::pv_needs_volume(volume) || self.is_attached(volume).await? {
-                return Ok(volume.metadata.name.clone());
+        for pv in &pv_references::list_pvs_of_volume(&self.context, volume_id).await? {
+            if pv_references::pv_needs_volume(pv) || self.is_attached(pv).await? {
+                return Ok(pv.metadata.name.clone());
             }
         }
         Ok(None)
     }
 
     /// Returns whether a PV has a VolumeAttachment. Always false if the driver does not attach.
-    async fn is_attached(&self, volume: &PersistentVolume) -> Result<bool, ReconcileError> {
-        let Some(attached) = &self.attached else { return Ok(false) };
-        attached.is_attached_now(&self.context.client, volume).await
+    async fn is_attached(&self, pv: &PersistentVolume) -> Result<bool, ReconcileError> {
+        let Some(attached_pvs) = &self.attached_pvs else { return Ok(false) };
+        attached_pvs.is_attached_now(&self.context.client, pv).await
     }
 
     /// Returns the Secret for DeleteVolume, from the PV's annotations or else its StorageClass.
     async fn deletion_secret_ref(
         &self,
-        volume: &PersistentVolume,
+        pv: &PersistentVolume,
     ) -> Result<Option<SecretReference>, ReconcileError> {
-        if volume.annotations().contains_key(DELETION_SECRET_ANNOTATIONS[0]) {
-            return Ok(secrets::secret_ref_from_annotations(volume, DELETION_SECRET_ANNOTATIONS));
+        let [secret_name_annotation, _] = DELETION_SECRET_ANNOTATIONS;
+        if pv.annotations().contains_key(secret_name_annotation) {
+            return Ok(secrets::secret_ref_from_annotations(pv, DELETION_SECRET_ANNOTATIONS));
         }
-        // Releases of external-provisioner before 3.2 left no annotation.
-        let Some(spec) = &volume.spec else { return Ok(None) };
-        let class = spec.storage_class_name.as_ref().filter(|name| !name.is_empty());
-        let Some(class) = class else { return Ok(None) };
-        let classes = Api::<StorageClass>::all(self.context.client.clone());
-        let class = classes.get_opt(class).await?.unwrap_or_default();
-        let claim = spec.claim_ref.clone().unwrap_or_default();
+        // Releases of external-provisioner before 3.2 did not write the annotations.
+        let Some(spec) = &pv.spec else { return Ok(None) };
+        let class_name = spec.storage_class_name.as_ref().filter(|name| !name.is_empty());
+        let Some(class_name) = class_name else { return Ok(None) };
+        let class_api = Api::<StorageClass>::all(self.context.client.clone());
+        let class = class_api.get_opt(class_name).await?.unwrap_or_default();
+        let claim_ref = spec.claim_ref.clone().unwrap_or_default();
         let values = PlaceholderValues {
-            pv_name: &volume.name_any(),
-            pvc_namespace: claim.namespace.as_deref().unwrap_or_default(),
-            pvc_name: claim.name.as_deref().unwrap_or_default(),
+            pv_name: &pv.name_any(),
+            pvc_namespace: claim_ref.namespace.as_deref().unwrap_or_default(),
+            pvc_name: claim_ref.name.as_deref().unwrap_or_default(),
             pvc_annotations: &BTreeMap::new(),
         };
         Ok(secrets::provisioner_secret_ref(&class.parameters.unwrap_or_default(), &values)?)
@@ -338,10 +330,10 @@ impl DeletionReconciler {
 /// Returns whether a PV changed its phase less than [`UNMOUNT_GRACE_PERIOD`] before or after `now`.
 ///
 /// The time can be in the future if the clock of the API server is ahead.
-fn was_just_released(volume: &PersistentVolume, now: Timestamp) -> bool {
-    let status = volume.status.as_ref();
-    let released = status.and_then(|status| status.last_phase_transition_time.as_ref());
-    released.is_some_and(|time| now.duration_since(time.0).unsigned_abs() < UNMOUNT_GRACE_PERIOD)
+fn was_just_released(pv: &PersistentVolume, now: Timestamp) -> bool {
+    let status = pv.status.as_ref();
+    let released_at = status.and_then(|status| status.last_phase_transition_time.as_ref());
+    released_at.is_some_and(|time| now.duration_since(time.0).unsigned_abs() < UNMOUNT_GRACE_PERIOD)
 }
 
 #[cfg(test)]
@@ -355,7 +347,7 @@ mod tests {
     /// policy, after `change` has edited the PV.
     fn next_step_for(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> DeletionStep {
         let driver = DriverInfo::example();
-        let mut volume = json!({
+        let mut pv = json!({
             "metadata": {
                 "finalizers": ["kubernetes.io/pv-protection", PROVISIONER_FINALIZER],
                 "labels": driver.ownership_labels(),
@@ -370,17 +362,17 @@ mod tests {
             },
             "status": {"phase": phase},
         });
-        change(&mut volume);
-        next_step(&from_value(volume).unwrap(), &driver, true)
+        change(&mut pv);
+        next_step(&from_value(pv).unwrap(), &driver, true)
     }
 
     /// Removes the provisioner's finalizer from the JSON of a PV.
-    fn remove_finalizer(volume: &mut Value) {
-        volume["metadata"]["finalizers"] = json!(["kubernetes.io/pv-protection"]);
+    fn remove_finalizer(pv: &mut Value) {
+        pv["metadata"]["finalizers"] = json!(["kubernetes.io/pv-protection"]);
     }
 
-    fn set_deletion_timestamp(volume: &mut Value) {
-        volume["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
+    fn set_deletion_timestamp(pv: &mut Value) {
+        pv["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
     }
 
     #[test]
@@ -389,13 +381,13 @@ mod tests {
             ("Released", "Delete", (|_| {}) as fn(&mut Value), DeletionStep::DeleteVolume),
             ("Released", "Delete", set_deletion_timestamp, DeletionStep::DeleteVolume),
             ("Released", "Delete", remove_finalizer, DeletionStep::DeleteVolume),
-            // The volume is already deleted.
+            // The finalizer was removed, so the volume is already deleted.
             (
                 "Released",
                 "Delete",
-                |it| {
-                    remove_finalizer(it);
-                    set_deletion_timestamp(it);
+                |pv| {
+                    remove_finalizer(pv);
+                    set_deletion_timestamp(pv);
                 },
                 DeletionStep::Nothing,
             ),
@@ -408,7 +400,7 @@ mod tests {
             (
                 "Bound",
                 "Delete",
-                |it| it["metadata"]["labels"] = Value::Null,
+                |pv| pv["metadata"]["labels"] = Value::Null,
                 DeletionStep::AddOwnershipLabels,
             ),
             ("Available", "Delete", |_| {}, DeletionStep::Nothing),
@@ -422,15 +414,15 @@ mod tests {
     #[test]
     fn a_released_pv_of_another_driver_or_node_is_not_changed() {
         let changes: [fn(&mut Value); 5] = [
-            |it| {
-                it["metadata"]["annotations"][PROVISIONED_BY_ANNOTATION] =
+            |pv| {
+                pv["metadata"]["annotations"][PROVISIONED_BY_ANNOTATION] =
                     json!("other.csi.internal");
             },
-            |it| it["spec"]["csi"]["driver"] = json!("other.csi.internal"),
-            |it| it["spec"]["csi"] = Value::Null,
-            |it| it["spec"]["nodeAffinity"] = Value::Null,
-            |it| {
-                let terms = &mut it["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+            |pv| pv["spec"]["csi"]["driver"] = json!("other.csi.internal"),
+            |pv| pv["spec"]["csi"] = Value::Null,
+            |pv| pv["spec"]["nodeAffinity"] = Value::Null,
+            |pv| {
+                let terms = &mut pv["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
                 terms[0]["matchExpressions"][0]["values"] = json!(["node-2"]);
             },
         ];
@@ -443,25 +435,25 @@ mod tests {
                 );
             }
         }
-        // Somebody has written this PersistentVolume, not a provisioner.
-        let written =
-            next_step_for("Released", "Delete", |it| it["metadata"]["annotations"] = Value::Null);
-        assert_eq!(written, DeletionStep::DeleteVolume);
+        // A handwritten PV lacks the annotation of a provisioner, but its volume is deleted too.
+        let handwritten_step =
+            next_step_for("Released", "Delete", |pv| pv["metadata"]["annotations"] = Value::Null);
+        assert_eq!(handwritten_step, DeletionStep::DeleteVolume);
     }
 
     #[test]
     fn a_pv_counts_as_just_released_for_ten_seconds() {
         let now: Timestamp = "2026-01-02T03:04:15Z".parse().unwrap();
-        for (released, expected) in [
+        for (released_at, expected) in [
             (json!("2026-01-02T03:04:14Z"), true),
             (json!("2026-01-02T03:04:05Z"), false),
             // The clock of the API server is ahead.
             (json!("2026-01-02T03:04:17Z"), true),
             (json!(null), false),
         ] {
-            let volume = json!({"status": {"lastPhaseTransitionTime": released}});
-            let volume: PersistentVolume = from_value(volume).unwrap();
-            assert_eq!(was_just_released(&volume, now), expected, "{released}");
+            let pv = json!({"status": {"lastPhaseTransitionTime": released_at}});
+            let pv: PersistentVolume = from_value(pv).unwrap();
+            assert_eq!(was_just_released(&pv, now), expected, "{released_at}");
         }
     }
 }

@@ -54,23 +54,24 @@ pub(super) fn start(
     classes: &StorageClassCache,
 ) {
     let ControllerContext { driver, config, .. } = context;
-    let has_capacity = driver.has_capability(ControllerCapability::GetCapacity)
+    let publishes_capacity = driver.has_capability(ControllerCapability::GetCapacity)
         && config.enable_capacity != Some(false);
-    let Some(node) = driver.local_node().filter(|_| has_capacity).map(|node| node.name.clone())
-    else {
+    if !publishes_capacity {
         return;
-    };
-    let (classes, claims) = (classes.clone(), Mutex::default());
-    let ranks = Default::default();
-    let shortage =
-        Arc::new(NoCapacityReporter { context: context.clone(), node, classes, claims, ranks });
-    let queue = WorkQueue::start(context, watches, Arc::clone(&shortage));
+    }
+    let Some(node) = driver.local_node() else { return };
+    let reporter = Arc::new(NoCapacityReporter {
+        context: context.clone(),
+        node_name: node.name.clone(),
+        classes: classes.clone(),
+        waiting_pvcs: Mutex::default(),
+        ranks: tokio::sync::Mutex::default(),
+    });
+    let queue = WorkQueue::start(context, watches, Arc::clone(&reporter));
     watches.pvc_listeners.push(Box::new(move |event| {
-        if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            queue.add_or_cancel(
-                ObjectId::from_object(claim),
-                shortage.track_pvc(claim, matches!(event, Event::Delete(_))),
-            );
+        if let Event::Apply(pvc) | Event::InitApply(pvc) | Event::Delete(pvc) = event {
+            let needs_work = reporter.track_pvc(pvc, matches!(event, Event::Delete(_)));
+            queue.add_or_cancel(ObjectId::from_object(pvc), needs_work);
         }
     }));
 }
@@ -78,13 +79,20 @@ pub(super) fn start(
 /// The reconciler that emits a warning for each PVC that waits because no node has capacity.
 struct NoCapacityReporter {
     context: ControllerContext,
-    node: String,
+    node_name: String,
     classes: StorageClassCache,
-    /// Those that wait for the scheduler, with their class.
-    claims: Mutex<HashMap<ObjectId, String>>,
+    /// The PVCs that wait for the scheduler, each with the name of its StorageClass.
+    waiting_pvcs: Mutex<HashMap<ObjectId, String>>,
     /// The latest result of [`Self::reporting_rank`] for each StorageClass, with the time when it
     /// was computed. All PVCs of a StorageClass share the result.
     ranks: tokio::sync::Mutex<HashMap<String, (Instant, Option<u32>)>>,
+}
+
+/// The warning that this node will emit for the PVCs of a StorageClass without capacity.
+struct NoCapacityReport {
+    /// The number of nodes that report before this node.
+    rank: u32,
+    message: String,
 }
 
 impl Reconciler for NoCapacityReporter {
@@ -96,103 +104,120 @@ impl Reconciler for NoCapacityReporter {
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let Some(class) = self.claims.lock().get(id).cloned() else { return Ok(()) };
-        attempts.begin_step("explain", &class)?;
+        let Some(class_name) = self.waiting_pvcs.lock().get(id).cloned() else { return Ok(()) };
+        attempts.begin_step("explain", &class_name)?;
         attempts.require_step_age(REPORT_DELAY)?;
-        let result = match self.prepare_report(&class).await? {
-            Some((rank, reason)) => {
-                attempts.require_step_age(DELAY_PER_REPORTING_NODE * rank)?;
-                // A break of the watch can hide the deletion of a claim.
-                match id.read_object::<PersistentVolumeClaim>(&self.context.client).await {
-                    Ok(claim) if waits_for_scheduler(&claim) => return Err(reason.into()),
-                    read => read.map(drop),
-                }
-            }
-            None => Ok(()),
+        let Some(report) = self.prepare_report(&class_name).await? else {
+            self.waiting_pvcs.lock().remove(id);
+            return Ok(());
+        };
+        attempts.require_step_age(DELAY_PER_REPORTING_NODE * report.rank)?;
+        // The PVC is read again, because an interrupted watch can miss its deletion.
+        let result = match id.read_object::<PersistentVolumeClaim>(&self.context.client).await {
+            Ok(pvc) if waits_for_scheduler(&pvc) => return Err(report.message.into()),
+            read_result => read_result.map(drop),
         };
         if matches!(result, Ok(()) | Err(ReconcileError::ObjectDeleted)) {
-            self.claims.lock().remove(id);
+            self.waiting_pvcs.lock().remove(id);
         }
         result
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_warning(about, "ProvisioningFailed", error);
+        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(pvc_ref, "ProvisioningFailed", error);
     }
 }
 
 impl NoCapacityReporter {
     /// Updates the waiting PVCs after a watch event, and returns whether the PVC may need a report.
-    fn track_pvc(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
-        let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
-        claims.remove(&id);
-        if is_deleted || claims.len() >= MAX_TRACKED_PVCS || !waits_for_scheduler(claim) {
+    fn track_pvc(&self, pvc: &PersistentVolumeClaim, is_deleted: bool) -> bool {
+        let id = ObjectId::from_object(pvc);
+        let mut waiting_pvcs = self.waiting_pvcs.lock();
+        waiting_pvcs.remove(&id);
+        if is_deleted || waiting_pvcs.len() >= MAX_TRACKED_PVCS || !waits_for_scheduler(pvc) {
             return false;
         }
-        let class = storage_class_name(claim);
-        self.classes.is_own_class(&class) != Some(false) && claims.insert(id, class).is_none()
+        let class_name = storage_class_name(pvc);
+        if self.classes.is_own_class(&class_name) == Some(false) {
+            return false;
+        }
+        waiting_pvcs.insert(id, class_name);
+        true
     }
 
     /// Builds the warning that explains why a StorageClass has no capacity.
     ///
     /// Returns None if some node may have free space, or if this node is not a reporting node.
-    async fn prepare_report(&self, name: &str) -> Result<Option<(u32, String)>, ReconcileError> {
+    async fn prepare_report(
+        &self,
+        class_name: &str,
+    ) -> Result<Option<NoCapacityReport>, ReconcileError> {
         let ControllerContext { driver, driver_client, .. } = &self.context;
-        let class = self.classes.list().await?.into_iter().find(|class| class.name_any() == name);
-        let Some(class) = class.filter(|class| !has_immediate_binding(class)) else {
+        let class =
+            self.classes.list().await?.into_iter().find(|class| class.name_any() == class_name);
+        let Some(class) = class else { return Ok(None) };
+        if has_immediate_binding(&class) {
+            return Ok(None);
+        }
+        let capacity = driver_client.get_class_capacity(&class, driver.local_topology()).await;
+        let Some(reason) = capacity.ok().and_then(|capacity| capacity.no_capacity_reason) else {
             return Ok(None);
         };
-        let answer = driver_client.get_class_capacity(&class, driver.local_topology()).await;
-        let Some(refusal) = answer.ok().and_then(|capacity| capacity.no_capacity_reason) else {
-            return Ok(None);
-        };
+        let Some(rank) = self.cached_reporting_rank(class_name).await? else { return Ok(None) };
+        let node = &self.node_name;
+        let message =
+            format!("no node has capacity for StorageClass {class_name}; on node {node}: {reason}");
+        Ok(Some(NoCapacityReport { rank, message }))
+    }
 
+    /// Returns this node's [reporting rank](Self::reporting_rank), and reuses a recent result.
+    async fn cached_reporting_rank(&self, class_name: &str) -> Result<Option<u32>, ReconcileError> {
         let mut ranks = self.ranks.lock().await;
-        ranks.retain(|_, (time, _)| time.elapsed() < REPORT_DELAY);
-        let rank = match ranks.get(name) {
-            Some((_, rank)) => *rank,
-            None => {
-                let rank = self.reporting_rank(name).await?;
-                ranks.insert(name.to_owned(), (Instant::now(), rank));
-                rank
-            }
-        };
-        let node = &self.node;
-        let reason =
-            format!("no node has capacity for StorageClass {name}; on node {node}: {refusal}");
-        Ok(rank.map(|rank| (rank, reason)))
+        ranks.retain(|_, (computed_at, _)| computed_at.elapsed() < REPORT_DELAY);
+        if let Some((_, rank)) = ranks.get(class_name) {
+            return Ok(*rank);
+        }
+        let rank = self.reporting_rank(class_name).await?;
+        ranks.insert(class_name.to_owned(), (Instant::now(), rank));
+        Ok(rank)
     }
 
     /// Returns the position of this node among the nodes that report on a StorageClass, from 0.
     ///
     /// Returns None if this node is not a reporting node, or if some node has free space.
-    async fn reporting_rank(&self, class: &str) -> Result<Option<u32>, ReconcileError> {
+    async fn reporting_rank(&self, class_name: &str) -> Result<Option<u32>, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
         let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
         let api = Api::<CSIStorageCapacity>::namespaced(client.clone(), namespace);
         let query = ListParams::default().labels(&format!("{DRIVER_NAME_LABEL}={}", driver.name));
-        // All nodes but the reporters stop reading after the first objects.
-        let (mut count, mut rank) = (0, None);
-        let is_not_needed = pagination::any_object(&api, query, |capacity: CSIStorageCapacity| {
-            if capacity.storage_class_name != class {
+        let mut objects_of_class = 0;
+        let mut rank = None;
+        let rules_out_report = |object: CSIStorageCapacity| {
+            if object.storage_class_name != class_name {
                 return false;
             }
-            rank = rank.or(driver.matches_ownership_labels(capacity.labels()).then_some(count));
-            count += 1;
-            let largest = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
-            (rank.is_none() && count >= REPORTING_NODES)
-                || largest.and_then(quantity_to_bytes) > Some(0)
-        });
-        match is_not_needed.await.map_err(ReconcileError::from) {
-            // The scheduler does not wait for capacities then, and the log already names the API.
-            Ok(true) | Err(ReconcileError::MissingApi(_)) => Ok(None),
-            result => result.map(|_| rank),
+            if rank.is_none() && driver.matches_ownership_labels(object.labels()) {
+                rank = Some(objects_of_class);
+            }
+            objects_of_class += 1;
+            // A node that does not report stops reading after the first few objects.
+            let only_others_report = rank.is_none() && objects_of_class >= REPORTING_NODES;
+            let max_size = object.maximum_volume_size.as_ref().or(object.capacity.as_ref());
+            only_others_report || max_size.and_then(quantity_to_bytes) > Some(0)
+        };
+        let is_ruled_out = pagination::any_object(&api, query, rules_out_report).await;
+        match is_ruled_out.map_err(ReconcileError::from) {
+            Ok(true) => Ok(None),
+            Ok(false) => Ok(rank),
+            // Without the API, the scheduler ignores capacity, and the log already names the API.
+            Err(ReconcileError::MissingApi(_)) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 }
 
 /// Returns whether a PVC is pending and has no selected node yet.
-fn waits_for_scheduler(claim: &PersistentVolumeClaim) -> bool {
-    is_pending(claim) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION)
+fn waits_for_scheduler(pvc: &PersistentVolumeClaim) -> bool {
+    is_pending(pvc) && !pvc.annotations().contains_key(SELECTED_NODE_ANNOTATION)
 }

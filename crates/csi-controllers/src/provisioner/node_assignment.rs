@@ -57,21 +57,19 @@ pub(super) fn start(
     classes: &StorageClassCache,
 ) {
     let Some(node) = context.driver.local_node().cloned() else { return };
-    let placement = Arc::new(NodeAssignmentReconciler {
+    let reconciler = Arc::new(NodeAssignmentReconciler {
         context: context.clone(),
         node,
         classes: classes.clone(),
         node_count: watches.node_count(),
-        claims: Mutex::default(),
-        refused: Once::new(),
+        pending_pvcs: Mutex::default(),
+        forbidden_warning: Once::new(),
     });
-    let queue = WorkQueue::start(context, watches, Arc::clone(&placement));
+    let queue = WorkQueue::start(context, watches, Arc::clone(&reconciler));
     watches.pvc_listeners.push(Box::new(move |event| {
-        if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            queue.add_or_cancel(
-                ObjectId::from_object(claim),
-                placement.track_pvc(claim, matches!(event, Event::Delete(_))),
-            );
+        if let Event::Apply(pvc) | Event::InitApply(pvc) | Event::Delete(pvc) = event {
+            let needs_work = reconciler.track_pvc(pvc, matches!(event, Event::Delete(_)));
+            queue.add_or_cancel(ObjectId::from_object(pvc), needs_work);
         }
     }));
 }
@@ -82,24 +80,27 @@ struct NodeAssignmentReconciler {
     node: LocalNode,
     classes: StorageClassCache,
     node_count: NodeCount,
-    claims: Mutex<HashMap<ObjectId, PendingPvc>>,
-    refused: Once,
+    /// The pending PVCs of this driver, as the watch has shown them.
+    pending_pvcs: Mutex<HashMap<ObjectId, PendingPvc>>,
+    /// The guard that logs a missing RBAC permission to read nodes only once.
+    forbidden_warning: Once,
 }
 
 /// The data that a node keeps about a PVC that waits for a volume from this driver.
 #[derive(Clone)]
 struct PendingPvc {
-    class: String,
-    size: i64,
-    node: Option<String>,
+    class_name: String,
+    size_bytes: i64,
+    selected_node: Option<String>,
     /// The node that emits the warnings for the PVC while no node can provision it.
     reporter: Option<String>,
-    /// Where in a round the turn of this node is, from 0 to 1.
-    turn: f64,
-    /// How often this node has given it up.
-    refusals: u32,
-    /// Whether the last check has found no driver on its node.
-    lacks_driver: bool,
+    /// This node's random time slot for the PVC, as a fraction of a round from 0 to 1.
+    slot: f64,
+    /// The number of times that this node was selected for the PVC and then lost the selection.
+    failed_selections: u32,
+    /// Whether the last check was the first to find the selected node unusable. If the next check
+    /// finds the same, the PVC is rescheduled without a grace period.
+    node_was_unusable: bool,
 }
 
 impl Reconciler for NodeAssignmentReconciler {
@@ -111,18 +112,18 @@ impl Reconciler for NodeAssignmentReconciler {
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let Some(claim) = self.claims.lock().get(id).cloned() else { return Ok(()) };
-        attempts.begin_step("place", &(&claim.node, claim.refusals))?;
-        match &claim.node {
-            None => self.assign_to_this_node(id, &claim, attempts).await,
+        let Some(pvc) = self.pending_pvcs.lock().get(id).cloned() else { return Ok(()) };
+        attempts.begin_step("place", &(&pvc.selected_node, pvc.failed_selections))?;
+        match &pvc.selected_node {
+            None => self.assign_to_this_node(id, &pvc, attempts).await,
             Some(node) if *node == self.node.name => Ok(()),
-            Some(node) => self.check_selected_node(id, &claim, node, attempts).await,
+            Some(node) => self.check_selected_node(id, &pvc, node, attempts).await,
         }
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_warning(about, "ProvisioningFailed", error);
+        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(pvc_ref, "ProvisioningFailed", error);
     }
 }
 
@@ -130,32 +131,31 @@ impl NodeAssignmentReconciler {
     /// Updates the pending PVCs after a watch event.
     ///
     /// Returns whether the PVC needs work: it is pending, and has no selected node or another node.
-    fn track_pvc(&self, claim: &PersistentVolumeClaim, is_deleted: bool) -> bool {
-        let (id, mut claims) = (ObjectId::from_object(claim), self.claims.lock());
-        let old = claims.remove(&id);
-        let owner = self.context.driver.owner_of_pvc(claim).unwrap_or(ObjectOwner::OtherDriver);
-        if is_deleted || owner == ObjectOwner::OtherDriver || !is_pending(claim) {
+    fn track_pvc(&self, pvc: &PersistentVolumeClaim, is_deleted: bool) -> bool {
+        let id = ObjectId::from_object(pvc);
+        let mut pending_pvcs = self.pending_pvcs.lock();
+        let previous = pending_pvcs.remove(&id);
+        let owner = self.context.driver.owner_of_pvc(pvc).unwrap_or(ObjectOwner::OtherDriver);
+        if is_deleted || owner == ObjectOwner::OtherDriver || !is_pending(pvc) {
             return false;
         }
-        let was_here = old.as_ref().is_some_and(|it| it.node.as_ref() == Some(&self.node.name));
-        let (turn, refusals) =
-            old.map_or_else(|| (fastrand::f64(), 0), |it| (it.turn, it.refusals));
-        let refusals = refusals + u32::from(was_here && owner != ObjectOwner::ThisProcess);
-        let [node, reporter] = [SELECTED_NODE_ANNOTATION, REPORTER_ANNOTATION]
-            .map(|it| claim.annotations().get(it).cloned());
-        let size = claim.spec.as_ref().and_then(|it| requested_bytes(it).ok()).unwrap_or_default();
-        claims.insert(
-            id,
-            PendingPvc {
-                class: storage_class_name(claim),
-                size,
-                node,
-                reporter,
-                turn,
-                refusals,
-                lacks_driver: false,
-            },
-        );
+        let slot = previous.as_ref().map_or_else(fastrand::f64, |previous| previous.slot);
+        let failed_selections = previous.map_or(0, |previous| {
+            let was_selected = previous.selected_node.as_ref() == Some(&self.node.name);
+            let has_lost_selection = was_selected && owner != ObjectOwner::ThisProcess;
+            previous.failed_selections + u32::from(has_lost_selection)
+        });
+        let size_bytes = pvc.spec.as_ref().and_then(|spec| requested_bytes(spec).ok());
+        let pending_pvc = PendingPvc {
+            class_name: storage_class_name(pvc),
+            size_bytes: size_bytes.unwrap_or_default(),
+            selected_node: pvc.annotations().get(SELECTED_NODE_ANNOTATION).cloned(),
+            reporter: pvc.annotations().get(REPORTER_ANNOTATION).cloned(),
+            slot,
+            failed_selections,
+            node_was_unusable: false,
+        };
+        pending_pvcs.insert(id, pending_pvc);
         owner != ObjectOwner::ThisProcess
     }
 
@@ -166,34 +166,35 @@ impl NodeAssignmentReconciler {
     async fn assign_to_this_node(
         &self,
         id: &ObjectId,
-        claim: &PendingPvc,
+        pvc: &PendingPvc,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let (ControllerContext { client, config, .. }, node) = (&self.context, &self.node.name);
+        let ControllerContext { client, config, .. } = &self.context;
+        let node = &self.node.name;
+        let default_round = self.node_count.interval_for_all_nodes(NODE_SLOT_INTERVAL).await;
         let round = config
             .node_deployment_base_delay
-            .unwrap_or(self.node_count.interval_for_all_nodes(NODE_SLOT_INTERVAL).await);
-        let round = round.min(config.node_deployment_max_delay);
-        // After this node has failed, the others come first.
+            .unwrap_or(default_round)
+            .min(config.node_deployment_max_delay);
+        // After this node has failed to create the volume, it lets the other nodes try first.
         let backoff = round
             .max(config.retry_interval_start)
-            .saturating_mul(2_u32.saturating_pow(claim.refusals) - 1);
-        let turn = round.mul_f64(claim.turn) + backoff.min(config.max_backoff);
-        attempts.require_step_age(turn)?;
+            .saturating_mul(2_u32.saturating_pow(pvc.failed_selections) - 1);
+        let slot_start = round.mul_f64(pvc.slot) + backoff.min(config.max_backoff);
+        attempts.require_step_age(slot_start)?;
 
-        let reason = match self.can_provision_here(claim).await {
+        let reason = match self.can_provision_here(pvc).await {
             Ok(true) => {
-                return selected_node::change_selected_node(client, id, None, Some(node))
-                    .await
-                    .map(drop);
+                selected_node::change_selected_node(client, id, None, Some(node)).await?;
+                return Ok(());
             }
             Ok(false) => return Ok(()),
             Err(reason) => reason,
         };
-        // When all nodes have had their turn, one of them tells the user.
-        attempts.require_step_age(turn + round)?;
+        // After all nodes have had their time slot, one node tells the user.
+        attempts.require_step_age(slot_start + round)?;
         attempts.limit_backoff(CAPACITY_POLL_INTERVAL);
-        if !self.try_become_reporter(id, claim).await? {
+        if !self.try_become_reporter(id, pvc).await? {
             return Err(ReconcileError::Pending("waiting for free capacity, or for another node"));
         }
         Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
@@ -204,33 +205,34 @@ impl NodeAssignmentReconciler {
     async fn try_become_reporter(
         &self,
         id: &ObjectId,
-        claim: &PendingPvc,
+        pvc: &PendingPvc,
     ) -> Result<bool, ReconcileError> {
         let node = &self.node.name;
-        let other = claim.reporter.as_ref().filter(|it| *it != node);
-        // Now and then, some node checks that the other still exists.
-        if other.is_some()
+        let other_reporter = pvc.reporter.as_ref().filter(|reporter| *reporter != node);
+        // Only a small random share of the attempts checks that the other reporter still exists.
+        if other_reporter.is_some()
             && self.node_count.random_delay(REPORTER_CHECK_INTERVAL).await > CAPACITY_POLL_INTERVAL
         {
             return Ok(false);
         }
         self.forget_if_deleted(id).await?;
-        match other {
-            Some(other)
-                if !matches!(
-                    selected_node::why_node_is_unusable(&self.context, other, Duration::MAX).await,
-                    Ok(Some(_))
-                ) =>
-            {
+        if pvc.reporter.as_ref() == Some(node) {
+            return Ok(true);
+        }
+        if let Some(other_reporter) = other_reporter {
+            let problem =
+                selected_node::why_node_is_unusable(&self.context, other_reporter, Duration::MAX)
+                    .await;
+            let is_certainly_unusable = matches!(problem, Ok(Some(_)));
+            if !is_certainly_unusable {
                 return Ok(false);
             }
-            None if claim.reporter.is_some() => return Ok(true),
-            _ => {}
         }
         update_metadata::<PersistentVolumeClaim>(&self.context.client, id, |metadata| {
             let annotations = metadata.annotations.get_or_insert_default();
-            annotations.insert(REPORTER_ANNOTATION.to_owned(), node.clone()) == claim.reporter
-                && !annotations.contains_key(SELECTED_NODE_ANNOTATION)
+            let old_reporter = annotations.insert(REPORTER_ANNOTATION.to_owned(), node.clone());
+            // The change is not written if another node was faster, or the PVC now has a node.
+            old_reporter == pvc.reporter && !annotations.contains_key(SELECTED_NODE_ANNOTATION)
         })
         .await
     }
@@ -239,27 +241,26 @@ impl NodeAssignmentReconciler {
     ///
     /// Returns false if the nodes do not select themselves for the PVC's StorageClass. Fails with
     /// the reason if this node cannot provision the volume, for example for lack of free space.
-    async fn can_provision_here(&self, claim: &PendingPvc) -> Result<bool, ReconcileError> {
-        let ControllerContext { driver, config, driver_watch, .. } = &self.context;
-        let mut classes = self.classes.list().await?.into_iter();
-        let class = classes.find(|class| class.name_any() == claim.class);
-        let class =
-            class.ok_or_else(|| format!("the driver has no StorageClass {}", claim.class))?;
-        if !has_immediate_binding(&class) || !config.node_deployment_immediate_binding {
+    async fn can_provision_here(&self, pvc: &PendingPvc) -> Result<bool, ReconcileError> {
+        let ControllerContext { driver, driver_client, config, driver_watch, .. } = &self.context;
+        let classes = self.classes.list().await?;
+        let Some(class) = classes.iter().find(|class| class.name_any() == pvc.class_name) else {
+            return Err(format!("the driver has no StorageClass {}", pvc.class_name).into());
+        };
+        if !has_immediate_binding(class) || !config.node_deployment_immediate_binding {
             return Ok(false);
         }
-        check_allowed_topologies(&class, &self.node.topology)?;
+        check_allowed_topologies(class, &self.node.topology)?;
         driver_watch.check_ready()?;
-        if driver.has_capability(ControllerCapability::GetCapacity) {
-            let capacity = self
-                .context
-                .driver_client
-                .get_class_capacity(&class, driver.local_topology())
-                .await?;
-            if capacity.max_volume_size() < claim.size {
-                let full = || format!("less than {} free", bytes_to_quantity(claim.size).0);
-                return Err(capacity.no_capacity_reason.unwrap_or_else(full).into());
-            }
+        if !driver.has_capability(ControllerCapability::GetCapacity) {
+            return Ok(true);
+        }
+        let capacity = driver_client.get_class_capacity(class, driver.local_topology()).await?;
+        if capacity.max_volume_size() < pvc.size_bytes {
+            let reason = capacity.no_capacity_reason.unwrap_or_else(|| {
+                format!("less than {} free", bytes_to_quantity(pvc.size_bytes).0)
+            });
+            return Err(reason.into());
         }
         Ok(true)
     }
@@ -269,31 +270,36 @@ impl NodeAssignmentReconciler {
     async fn check_selected_node(
         &self,
         id: &ObjectId,
-        claim: &PendingPvc,
+        pvc: &PendingPvc,
         node: &str,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
+        let context = &self.context;
         let round = self.node_count.interval_for_all_nodes(SELECTED_NODE_CHECK_INTERVAL).await;
-        // Most claims have their volume long before.
-        attempts.require_step_age(SELECTED_NODE_CHECK_INTERVAL / 2 + round.mul_f64(claim.turn))?;
+        // Most PVCs get their volume long before this first check.
+        attempts.require_step_age(SELECTED_NODE_CHECK_INTERVAL / 2 + round.mul_f64(pvc.slot))?;
         self.forget_if_deleted(id).await?;
-        let problem = selected_node::why_node_is_unusable(&self.context, node, Duration::MAX).await;
-        let is_first = matches!(problem, Ok(Some(_))) && !claim.lacks_driver;
-        self.claims.lock().entry(id.clone()).and_modify(|it| it.lacks_driver = is_first);
-        // During a rolling update, the driver is missing for a moment.
-        if is_first
-            && selected_node::why_node_is_unusable(&self.context, node, Duration::ZERO)
-                .await?
-                .is_none()
-        {
-            return Err(attempts.requeue_after(selected_node::REGISTRATION_GRACE_PERIOD));
+        let problem = selected_node::why_node_is_unusable(context, node, Duration::MAX).await;
+        let is_new_problem = matches!(problem, Ok(Some(_))) && !pvc.node_was_unusable;
+        if let Some(tracked_pvc) = self.pending_pvcs.lock().get_mut(id) {
+            tracked_pvc.node_was_unusable = is_new_problem;
+        }
+        if is_new_problem {
+            // During a rolling update, the driver is unregistered for a moment. If that is the only
+            // problem, the driver gets a grace period.
+            let other_problem =
+                selected_node::why_node_is_unusable(context, node, Duration::ZERO).await?;
+            if other_problem.is_none() {
+                return Err(attempts.requeue_after(selected_node::REGISTRATION_GRACE_PERIOD));
+            }
         }
         match problem {
             Ok(Some(reason)) => {
-                Err(selected_node::reschedule_pvc(&self.context.client, id, node, reason).await)
+                Err(selected_node::reschedule_pvc(&context.client, id, node, reason).await)
             }
             Err(error @ ReconcileError::Forbidden(_)) => {
-                self.refused.call_once(|| tracing::warn!("cannot check other nodes: {error}"));
+                self.forbidden_warning
+                    .call_once(|| tracing::warn!("cannot check other nodes: {error}"));
                 Ok(())
             }
             Ok(None) | Err(_) => Err(attempts.requeue_after(round * 3)),
@@ -306,7 +312,7 @@ impl NodeAssignmentReconciler {
     async fn forget_if_deleted(&self, id: &ObjectId) -> Result<(), ReconcileError> {
         let result = id.read_object::<PersistentVolumeClaim>(&self.context.client).await;
         if matches!(result, Err(ReconcileError::ObjectDeleted)) {
-            self.claims.lock().remove(id);
+            self.pending_pvcs.lock().remove(id);
         }
         result.map(drop)
     }

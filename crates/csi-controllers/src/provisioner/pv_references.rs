@@ -32,25 +32,35 @@ pub(super) struct PvReferenceIndex(Arc<Mutex<PvReferenceState>>);
 /// The contents of a [`PvReferenceIndex`]. Names and IDs are stored as hashes.
 #[derive(Default)]
 struct PvReferenceState {
-    /// By the hash of a PV's name: the hash of its [`disk_key`], and whether it [`needs_volume`].
-    volumes: HashMap<u64, (u64, bool)>,
-    /// By the hash of a [`disk_key`]: the number of its PVs.
-    counts: HashMap<u64, u32>,
+    /// The PVs that this process may manage, by the hash of the PV's name.
+    pvs: HashMap<u64, IndexedPv>,
+    /// The number of PVs that refer to each disk, by the hash of the disk's [`disk_key`].
+    pv_counts: HashMap<u64, u32>,
     /// Whether the watch is listing all PVs, so that the index is incomplete.
     is_listing: bool,
 }
 
+/// The entry for one PV in a [`PvReferenceIndex`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct IndexedPv {
+    /// The hash of the [`disk_key`] of the PV's volume.
+    disk_hash: u64,
+    /// Whether the PV still [needs its volume](pv_needs_volume).
+    needs_volume: bool,
+}
+
 impl PvReferenceState {
     /// Replaces the entry for a PV, or removes the entry if `new_entry` is None.
-    fn set_pv(&mut self, name: u64, volume: Option<(u64, bool)>) {
-        if let Some((id, _)) = self.volumes.remove(&name)
-            && let Some(count @ 2..) = self.counts.remove(&id)
+    fn set_pv(&mut self, name_hash: u64, new_entry: Option<IndexedPv>) {
+        if let Some(old_entry) = self.pvs.remove(&name_hash)
+            && let Some(count) = self.pv_counts.remove(&old_entry.disk_hash)
+            && count > 1
         {
-            self.counts.insert(id, count - 1);
+            self.pv_counts.insert(old_entry.disk_hash, count - 1);
         }
-        if let Some(volume @ (id, _)) = volume {
-            self.volumes.insert(name, volume);
-            *self.counts.entry(id).or_default() += 1;
+        if let Some(new_entry) = new_entry {
+            self.pvs.insert(name_hash, new_entry);
+            *self.pv_counts.entry(new_entry.disk_hash).or_default() += 1;
         }
     }
 }
@@ -58,26 +68,27 @@ impl PvReferenceState {
 impl PvReferenceIndex {
     /// Creates an index that the watch of PVs keeps up to date.
     pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
-        let references = Self::default();
-        let (state, driver) = (Arc::clone(&references.0), Arc::clone(&context.driver));
+        let index = Self::default();
+        let state = Arc::clone(&index.0);
+        let driver = Arc::clone(&context.driver);
         watches.pv_listeners.push(Box::new(move |event| {
             let mut state = state.lock();
             match event {
                 Event::Init => {
-                    *state = PvReferenceState { is_listing: true, ..PvReferenceState::default() }
+                    *state = PvReferenceState { is_listing: true, ..PvReferenceState::default() };
                 }
                 Event::InitDone => state.is_listing = false,
-                Event::Apply(volume) | Event::InitApply(volume) | Event::Delete(volume) => {
-                    let id = managed_volume_id(volume, &driver)
-                        .filter(|_| !matches!(event, Event::Delete(_)));
-                    state.set_pv(
-                        hash_text(&volume.name_any()),
-                        id.map(|id| (hash_text(&disk_key(&driver, &id)), pv_needs_volume(volume))),
-                    );
+                Event::Apply(pv) | Event::InitApply(pv) => {
+                    let entry = managed_volume_id(pv, &driver).map(|volume_id| IndexedPv {
+                        disk_hash: hash_text(&disk_key(&driver, &volume_id)),
+                        needs_volume: pv_needs_volume(pv),
+                    });
+                    state.set_pv(hash_text(&pv.name_any()), entry);
                 }
+                Event::Delete(pv) => state.set_pv(hash_text(&pv.name_any()), None),
             }
         }));
-        references
+        index
     }
 
     /// Returns whether the watch is listing all PVs, so that the index is incomplete.
@@ -94,12 +105,18 @@ impl PvReferenceIndex {
         &self,
         driver: &DriverInfo,
         volume_id: &str,
-        released_pv: &str,
+        released_pv_name: &str,
     ) -> Option<bool> {
-        let (state, id) = (self.0.lock(), hash_text(&disk_key(driver, volume_id)));
-        let is_released = state.volumes.get(&hash_text(released_pv)) == Some(&(id, false));
-        let is_only_pv = is_released && state.counts.get(&id) == Some(&1);
-        (!state.is_listing).then_some(!is_only_pv)
+        let state = self.0.lock();
+        if state.is_listing {
+            return None;
+        }
+        let disk_hash = hash_text(&disk_key(driver, volume_id));
+        let released_entry = IndexedPv { disk_hash, needs_volume: false };
+        let watch_shows_release =
+            state.pvs.get(&hash_text(released_pv_name)) == Some(&released_entry);
+        let is_only_pv = watch_shows_release && state.pv_counts.get(&disk_hash) == Some(&1);
+        Some(!is_only_pv)
     }
 }
 
@@ -109,48 +126,46 @@ pub(super) async fn list_pvs_of_volume(
     volume_id: &str,
 ) -> Result<Vec<PersistentVolume>, ReconcileError> {
     let driver = &context.driver;
-    let key = disk_key(driver, volume_id);
-    let mut found = Vec::new();
-    pagination::for_each_object(
-        &Api::all(context.client.clone()),
-        ListParams::default(),
-        |volume| {
-            if managed_volume_id(&volume, driver).is_some_and(|id| disk_key(driver, &id) == key) {
-                found.push(volume);
-            }
-        },
-    )
+    let wanted_key = disk_key(driver, volume_id);
+    let pv_api = Api::all(context.client.clone());
+    let mut matching_pvs = Vec::new();
+    pagination::for_each_object(&pv_api, ListParams::default(), |pv| {
+        if managed_volume_id(&pv, driver).is_some_and(|id| disk_key(driver, &id) == wanted_key) {
+            matching_pvs.push(pv);
+        }
+    })
     .await?;
-    Ok(found)
+    Ok(matching_pvs)
 }
 
 /// Returns whether a PV still needs its volume. Only a released PV with the reclaim policy `Delete`
 /// does not.
-pub(super) fn pv_needs_volume(volume: &PersistentVolume) -> bool {
-    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-    let policy =
-        volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
-    (phase, policy) != (Some("Released"), Some("Delete"))
+pub(super) fn pv_needs_volume(pv: &PersistentVolume) -> bool {
+    let phase = pv.status.as_ref().and_then(|status| status.phase.as_deref());
+    let policy = pv.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+    let requests_deletion = phase == Some("Released") && policy == Some("Delete");
+    !requests_deletion
 }
 
 /// Returns the ID of a PV's volume, or None if another driver or node certainly manages the volume.
-fn managed_volume_id<'a>(
-    volume: &'a PersistentVolume,
-    driver: &DriverInfo,
-) -> Option<Cow<'a, str>> {
-    let spec = volume.spec.as_ref().filter(|_| driver.may_manage_pv(volume))?;
+fn managed_volume_id<'a>(pv: &'a PersistentVolume, driver: &DriverInfo) -> Option<Cow<'a, str>> {
+    if !driver.may_manage_pv(pv) {
+        return None;
+    }
+    let spec = pv.spec.as_ref()?;
     // We do not translate these three kinds of in-tree PVs. Cinder and Portworx use the same IDs in
     // CSI PVs. A vSphere path matches no CSI PV that has a UUID.
-    let ids = [
+    let untranslated_ids = [
         spec.csi.as_ref().map(|csi| &csi.volume_handle),
         spec.cinder.as_ref().map(|cinder| &cinder.volume_id),
         spec.portworx_volume.as_ref().map(|portworx| &portworx.volume_id),
         spec.vsphere_volume.as_ref().map(|vsphere| &vsphere.volume_path),
     ];
-    match ids.into_iter().flatten().next() {
-        Some(id) => Some(id.into()),
-        None => Some(csi_source(volume).ok()?.into_owned().volume_handle.into()),
+    if let Some(id) = untranslated_ids.into_iter().flatten().next() {
+        return Some(id.into());
     }
+    let translated_source = csi_source(pv).ok()?.into_owned();
+    Some(translated_source.volume_handle.into())
 }
 
 /// Returns whether a PV refers to the volume with the given ID.
@@ -159,12 +174,12 @@ fn managed_volume_id<'a>(
 /// leaked volume.
 pub(super) fn pv_refers_to_volume(
     driver: &DriverInfo,
-    volume: &PersistentVolume,
+    pv: &PersistentVolume,
     volume_id: &str,
 ) -> bool {
-    let handle = &csi_source(volume).unwrap_or_default().volume_handle;
-    let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
-    // The key of a GCE disk lacks the zone, but a CSI PV has the zone.
+    let handle = &csi_source(pv).unwrap_or_default().volume_handle;
+    let is_csi = pv.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
+    // The disk key of a GCE disk ignores the zone, but the handle in a CSI PV includes the zone.
     if is_csi && driver.in_tree_plugin() == Some(InTreePlugin::GcePd) {
         return handle == volume_id;
     }
@@ -176,7 +191,7 @@ pub(super) fn pv_refers_to_volume(
 /// A false match is safe: it prevents a deletion, so it only leaks the disk.
 fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
     match InTreePlugin::from_driver_name(&driver.name) {
-        // An in-tree PV names no project, and perhaps no zone.
+        // Only the disk name is compared, because an in-tree PV has no project and perhaps no zone.
         Some(InTreePlugin::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
         Some(InTreePlugin::AzureDisk) => volume_id.to_lowercase().into(),
         _ => volume_id.into(),
@@ -206,35 +221,35 @@ mod tests {
             ("own", None, true),
             ("other", None, true),
         ] {
-            references
-                .0
-                .lock()
-                .set_pv(hash_text(pv), volume.map(|(id, is_needed)| (hash_text(id), is_needed)));
+            let entry = volume
+                .map(|(disk, needs_volume)| IndexedPv { disk_hash: hash_text(disk), needs_volume });
+            references.0.lock().set_pv(hash_text(pv), entry);
             let is_shared = references.may_be_shared(&DriverInfo::example(), "disk", "own");
             assert_eq!(is_shared, Some(expected), "{pv}: {volume:?}");
         }
-        assert!(references.0.lock().counts.is_empty());
+        assert!(references.0.lock().pv_counts.is_empty());
     }
 
     #[test]
     fn the_volume_id_is_found_in_in_tree_pvs_that_cannot_be_translated() {
-        for (name, spec) in [
+        for (driver_name, spec) in [
             ("cinder.csi.openstack.org", json!({"cinder": {"volumeID": "disk"}})),
             ("pxd.portworx.com", json!({"portworxVolume": {"volumeID": "disk"}})),
             ("csi.vsphere.vmware.com", json!({"vsphereVolume": {"volumePath": "disk"}})),
         ] {
-            let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
-            let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
-            assert_eq!(managed_volume_id(&volume, &driver).as_deref(), Some("disk"), "{spec}");
+            let driver = DriverInfo { name: driver_name.into(), ..DriverInfo::example() };
+            let pv = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(managed_volume_id(&pv, &driver).as_deref(), Some("disk"), "{spec}");
         }
     }
 
     #[test]
     fn a_pv_matches_equivalent_ids_of_its_disk_but_not_a_disk_in_another_zone() {
-        let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
+        let gce = "pd.csi.storage.gke.io";
+        let azure = "disk.csi.azure.com";
         let csi = |handle: &str| json!({"csi": {"volumeHandle": handle}});
         let gce_id = "projects/shop/zones/us-east1-b/disks/data";
-        for (name, spec, id, expected) in [
+        for (driver_name, spec, id, expected) in [
             (gce, csi(gce_id), gce_id, true),
             (gce, csi("projects/shop/zones/us-east1-c/disks/data"), gce_id, false),
             (gce, json!({"gcePersistentDisk": {"pdName": "data"}}), gce_id, true),
@@ -242,24 +257,25 @@ mod tests {
             (azure, csi("/resourcegroups/mc/disks/a"), "/resourceGroups/MC/disks/a", true),
             ("disk.acme.io", csi("data"), "DATA", false),
         ] {
-            let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
-            let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
-            assert_eq!(pv_refers_to_volume(&driver, &volume, id), expected, "{spec}");
+            let driver = DriverInfo { name: driver_name.into(), ..DriverInfo::example() };
+            let pv = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(pv_refers_to_volume(&driver, &pv, id), expected, "{spec}");
         }
     }
 
     #[test]
     fn equivalent_ids_of_one_disk_have_the_same_disk_key() {
-        let (gce, azure) = ("pd.csi.storage.gke.io", "disk.csi.azure.com");
+        let gce = "pd.csi.storage.gke.io";
+        let azure = "disk.csi.azure.com";
         let in_tree = "projects/UNSPECIFIED/zones/UNSPECIFIED/disks/data";
-        for (name, ids, is_same) in [
+        for (driver_name, ids, is_same) in [
             (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/data"], true),
             (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/logs"], false),
             (azure, ["/resourceGroups/MC_shop/disks/a", "/resourcegroups/mc_shop/disks/a"], true),
             ("disk.acme.io", ["pool-1/data", "pool-2/data"], false),
             ("disk.acme.io", ["data", "DATA"], false),
         ] {
-            let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
+            let driver = DriverInfo { name: driver_name.into(), ..DriverInfo::example() };
             assert_eq!(disk_key(&driver, ids[0]) == disk_key(&driver, ids[1]), is_same, "{ids:?}");
         }
     }

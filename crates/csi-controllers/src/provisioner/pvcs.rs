@@ -63,47 +63,25 @@ pub(super) fn start(
     locations: &Arc<NodeLocationCache>,
     protection: Arc<SourceProtection>,
 ) {
-    let claims = PvcReconciler {
+    let reconciler = PvcReconciler {
         context: context.clone(),
         unfinished: unfinished.clone(),
         classes: classes.clone(),
         locations: Arc::clone(locations),
         protection,
-        cache: Arc::default(),
-        unbound: WatchIndex::default(),
+        pvc_cache: Arc::default(),
+        unbound_pvs: WatchIndex::default(),
     };
-    // With an old version of a PVC, two nodes could both create its volume.
+    // A node uses no cache, because with an outdated PVC two nodes could both create its volume.
     if context.driver.local_node().is_none() {
-        claims.keep_caches_updated(watches);
+        reconciler.keep_caches_updated(watches);
     }
-    let queue = WorkQueue::start(context, watches, Arc::new(claims));
-    unfinished.pvc_ids().into_iter().for_each(|claim| queue.add(claim));
-
-    let (driver, unfinished, claims) =
-        (Arc::clone(&context.driver), unfinished.clone(), queue.clone());
-    watches.pvc_listeners.push(Box::new(move |event| {
-        if let Event::Apply(claim) | Event::InitApply(claim) | Event::Delete(claim) = event {
-            let (id, is_deleted) =
-                (ObjectId::from_object(claim), matches!(event, Event::Delete(_)));
-            let state = PvcState::from_pvc(claim, is_deleted);
-            unfinished.record_pvc_state(&id, state);
-            let is_needed = !is_deleted && needs_volume(claim, &driver);
-            if is_needed || !unfinished.contains(&id) {
-                claims.on_watch_event(claim, is_needed);
-            } else if is_deleted || state == PvcState::Bound {
-                claims.wake(&id);
-            }
-        }
-    }));
-    // A PVC may wait for its StorageClass or for a better one, or may lose its StorageClass.
-    let driver = Arc::clone(&context.driver);
-    watches.storage_class_listeners.push(Box::new(move |event| {
-        if let Event::Apply(class) | Event::InitApply(class) | Event::Delete(class) = event
-            && driver.owns_storage_class(class)
-        {
-            queue.wake_all();
-        }
-    }));
+    let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
+    for pvc_id in unfinished.pvc_ids() {
+        queue.add(pvc_id);
+    }
+    queue_changed_pvcs(context, watches, unfinished.clone(), queue.clone());
+    wake_pvcs_on_class_change(context, watches, queue);
 }
 
 /// Starts a reconciler that works only on the unfinished volumes whose PVC was deleted without ever
@@ -114,17 +92,64 @@ pub(super) fn finish_orphans(
     unfinished: &UnfinishedVolumes,
     protection: Arc<SourceProtection>,
 ) {
-    let claims = PvcReconciler {
+    let reconciler = PvcReconciler {
         context: context.clone(),
         unfinished: unfinished.clone(),
         classes: StorageClassCache::watch(context, watches),
         locations: Arc::default(),
         protection,
-        cache: Arc::default(),
-        unbound: WatchIndex::default(),
+        pvc_cache: Arc::default(),
+        unbound_pvs: WatchIndex::default(),
     };
-    let queue = WorkQueue::start(context, watches, Arc::new(claims));
-    unfinished.deleted_pvc_ids().into_iter().for_each(|id| queue.add(id));
+    let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
+    for pvc_id in unfinished.deleted_pvc_ids() {
+        queue.add(pvc_id);
+    }
+}
+
+/// Adds a listener to the watch of PVCs that queues each PVC that needs a volume, and records what
+/// happens to the PVCs of unfinished volumes.
+fn queue_changed_pvcs(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    unfinished: UnfinishedVolumes,
+    queue: WorkQueue,
+) {
+    let driver = Arc::clone(&context.driver);
+    watches.pvc_listeners.push(Box::new(move |event| {
+        let (Event::Apply(pvc) | Event::InitApply(pvc) | Event::Delete(pvc)) = event else {
+            return;
+        };
+        let id = ObjectId::from_object(pvc);
+        let is_deleted = matches!(event, Event::Delete(_));
+        let state = PvcState::from_pvc(pvc, is_deleted);
+        unfinished.record_pvc_state(&id, state);
+        let needs_work = !is_deleted && needs_volume(pvc, &driver);
+        // A PVC with an unfinished volume must stay in the queue, even if it needs no volume now.
+        if needs_work || !unfinished.contains(&id) {
+            queue.on_watch_event(pvc, needs_work);
+        } else if is_deleted || state == PvcState::Bound {
+            queue.wake(&id);
+        }
+    }));
+}
+
+/// Adds a listener that wakes all queued PVCs when a StorageClass of the driver changes.
+///
+/// A PVC may wait for its StorageClass to be created or corrected, or may lose its StorageClass.
+fn wake_pvcs_on_class_change(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    queue: WorkQueue,
+) {
+    let driver = Arc::clone(&context.driver);
+    watches.storage_class_listeners.push(Box::new(move |event| {
+        if let Event::Apply(class) | Event::InitApply(class) | Event::Delete(class) = event
+            && driver.owns_storage_class(class)
+        {
+            queue.wake_all();
+        }
+    }));
 }
 
 /// The reconciler that creates the volume and the PV for each pending PVC.
@@ -134,16 +159,18 @@ struct PvcReconciler {
     classes: StorageClassCache,
     locations: Arc<NodeLocationCache>,
     protection: Arc<SourceProtection>,
-    cache: Arc<Mutex<ObjectCache<PersistentVolumeClaim>>>,
-    /// Our PVs that Kubernetes has not bound yet.
-    unbound: WatchIndex<()>,
+    /// The pending PVCs from the watch, which save a read in the first attempt. The cache stays
+    /// empty on a node.
+    pvc_cache: Arc<Mutex<ObjectCache<PersistentVolumeClaim>>>,
+    /// The names of this process's PVs whose phase is not `Bound`.
+    unbound_pvs: WatchIndex<()>,
 }
 
 /// Returns whether this process has to create the volume for a PVC.
 ///
 /// A provisioner on a node creates the volume only if its node is the PVC's selected node.
-fn needs_volume(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
-    is_pending(claim) && driver.owner_of_pvc(claim) == Some(ObjectOwner::ThisProcess)
+fn needs_volume(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
+    is_pending(pvc) && driver.owner_of_pvc(pvc) == Some(ObjectOwner::ThisProcess)
 }
 
 /// The next action for a PVC that has no volume yet.
@@ -157,12 +184,11 @@ enum ProvisioningStep {
 }
 
 /// Decides whether the volume for a PVC can be created now, or what the PVC has to wait for.
-fn next_step(claim: &PersistentVolumeClaim, class: &StorageClass) -> ProvisioningStep {
-    if !has_immediate_binding(class) && !claim.annotations().contains_key(SELECTED_NODE_ANNOTATION)
-    {
+fn next_step(pvc: &PersistentVolumeClaim, class: &StorageClass) -> ProvisioningStep {
+    if !has_immediate_binding(class) && !pvc.annotations().contains_key(SELECTED_NODE_ANNOTATION) {
         return ProvisioningStep::WaitForScheduler;
     }
-    match claim.spec.as_ref().map(PvcDataSource::from_pvc_spec) {
+    match pvc.spec.as_ref().map(PvcDataSource::from_pvc_spec) {
         Some(Ok(PvcDataSource::Populator(kind))) => ProvisioningStep::WaitForPopulator(kind),
         _ => ProvisioningStep::Create,
     }
@@ -177,43 +203,33 @@ impl Reconciler for PvcReconciler {
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, config, metrics, .. } = &self.context;
-        let (start, cached) = (Instant::now(), self.cache.lock().take(&id.key));
-        let (labels, result) = match self.unfinished.get(id) {
-            Some(request) => (
-                metric_labels(request.class.name_any(), Some(&request.spec)),
-                Box::pin(self.retry_unfinished(request, attempts)).await,
-            ),
+        let started_at = Instant::now();
+        let cached_pvc = self.pvc_cache.lock().take(&id.key);
+        let labels;
+        let result = match self.unfinished.get(id) {
+            Some(request) => {
+                labels = metric_labels(request.class.name_any(), Some(&request.spec));
+                Box::pin(self.retry_unfinished(request, attempts)).await
+            }
             None => {
-                let (claim, is_cached) = match cached {
-                    CacheLookup::NeedsWork(claim) if claim.metadata.uid == id.uid => (claim, true),
-                    _ => (Box::new(id.read_object(client).await?), false),
-                };
-                // Kubernetes may not have bound the PV yet. A false negative repeats CreateVolume.
-                let name = generated_pv_name(&claim, config);
-                let may_exist =
-                    !is_cached || !self.unbound.is_complete() || self.unbound.get(&name).is_some();
-                if !needs_volume(&claim, driver) {
-                    return Ok(());
-                }
-                if may_exist && self.read_pv(&name).await?.is_some() {
-                    self.bypass_cache(id);
-                    return Ok(());
-                }
-                // Users can name any class, and a label stays in the metrics.
-                let class = self.classes.get(&storage_class_name(&claim)).await;
-                let name = class.as_deref().map(ResourceExt::name_any).unwrap_or_default();
-                let labels = metric_labels(name, claim.spec.as_ref());
+                let Some(pvc) = self.pvc_to_provision(id, cached_pvc).await? else { return Ok(()) };
+                let class = self.classes.get(&storage_class_name(&pvc)).await;
+                // Only a StorageClass of this driver is named in the metrics, because users can
+                // write any name into a PVC, and each label value stays in the metrics.
+                let class_name = class.as_deref().map(ResourceExt::name_any).unwrap_or_default();
+                labels = metric_labels(class_name, pvc.spec.as_ref());
                 match class {
-                    Ok(class) => (labels, Box::pin(self.provision(claim, class, attempts)).await),
-                    Err(error) => (labels, Err(error)),
+                    Ok(class) => Box::pin(self.provision(pvc, class, attempts)).await,
+                    Err(error) => Err(error),
                 }
             }
         };
-        // What the watch has shown meanwhile may be from before our own changes.
-        self.cache.lock().take(&id.key);
+        // Discard any version that the watch has cached during this attempt, because that version
+        // may be older than our own changes to the PVC.
+        self.pvc_cache.lock().take(&id.key);
+        let metrics = &self.context.metrics.provisioning;
         match result {
-            Ok(true) => metrics.provisioning.record_success(&labels, start.elapsed()),
+            Ok(true) => metrics.record_success(&labels, started_at.elapsed()),
             Err(
                 ReconcileError::Failed(_)
                 | ReconcileError::Blocked(..)
@@ -221,7 +237,7 @@ impl Reconciler for PvcReconciler {
                 | ReconcileError::MissingApi(_)
                 | ReconcileError::Driver(..),
             ) => {
-                metrics.provisioning.record_failure(&labels);
+                metrics.record_failure(&labels);
             }
             _ => {}
         }
@@ -229,8 +245,8 @@ impl Reconciler for PvcReconciler {
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_warning(about, "ProvisioningFailed", error);
+        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(pvc_ref, "ProvisioningFailed", error);
     }
 }
 
@@ -238,32 +254,64 @@ impl Reconciler for PvcReconciler {
 ///
 /// `class_name` is empty if the StorageClass does not exist.
 fn metric_labels(
-    class: String,
-    spec: Option<&PersistentVolumeClaimSpec>,
+    class_name: String,
+    pvc_spec: Option<&PersistentVolumeClaimSpec>,
 ) -> [(&'static str, String); 2] {
-    let source = match spec.and_then(|spec| Some(spec.data_source.as_ref()?.kind.as_str())) {
+    let data_source = pvc_spec.and_then(|spec| spec.data_source.as_ref());
+    let source_kind = match data_source.map(|source| source.kind.as_str()) {
         None => "",
         Some(kind @ ("PersistentVolumeClaim" | "VolumeSnapshot")) => kind,
         Some(_) => "other",
     };
-    [("class", class), ("source", source.to_owned())]
+    [("class", class_name), ("source", source_kind.to_owned())]
 }
 
 impl PvcReconciler {
     /// Adds the watch listeners that keep the cache of PVCs and the set of unbound PVs up to date.
     fn keep_caches_updated(&self, watches: &mut SharedWatches) {
-        let (cache, driver) = (Arc::clone(&self.cache), Arc::clone(&self.context.driver));
+        let pvc_cache = Arc::clone(&self.pvc_cache);
+        let driver = Arc::clone(&self.context.driver);
         watches.pvc_listeners.push(Box::new(move |event| {
-            cache.lock().update(event, |claim| needs_volume(claim, &driver));
+            pvc_cache.lock().update(event, |pvc| needs_volume(pvc, &driver));
         }));
-        let (unbound, driver) = (self.unbound.clone(), Arc::clone(&self.context.driver));
+        let unbound_pvs = self.unbound_pvs.clone();
+        let driver = Arc::clone(&self.context.driver);
         watches.pv_listeners.push(Box::new(move |event| {
-            unbound.update(event, |volume| {
-                let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-                (phase != Some("Bound") && driver.owner_of_pv(volume) == ObjectOwner::ThisProcess)
-                    .then_some(())
+            unbound_pvs.update(event, |pv| {
+                let phase = pv.status.as_ref().and_then(|status| status.phase.as_deref());
+                let is_own_unbound_pv =
+                    phase != Some("Bound") && driver.owner_of_pv(pv) == ObjectOwner::ThisProcess;
+                is_own_unbound_pv.then_some(())
             });
         }));
+    }
+
+    /// Returns a PVC from the cache or the API server, if this process has to create its volume and
+    /// its PV does not exist yet.
+    async fn pvc_to_provision(
+        &self,
+        id: &ObjectId,
+        cached_pvc: CacheLookup<PersistentVolumeClaim>,
+    ) -> Result<Option<Box<PersistentVolumeClaim>>, ReconcileError> {
+        let ControllerContext { client, driver, config, .. } = &self.context;
+        let (pvc, is_from_cache) = match cached_pvc {
+            CacheLookup::NeedsWork(pvc) if pvc.metadata.uid == id.uid => (pvc, true),
+            _ => (Box::new(id.read_object(client).await?), false),
+        };
+        // The PV may exist although Kubernetes has not bound it yet. If this check misses the PV,
+        // CreateVolume is repeated.
+        let pv_name = generated_pv_name(&pvc, config);
+        let pv_may_exist = !is_from_cache
+            || !self.unbound_pvs.is_complete()
+            || self.unbound_pvs.get(&pv_name).is_some();
+        if !needs_volume(&pvc, driver) {
+            return Ok(None);
+        }
+        if pv_may_exist && self.read_pv(&pv_name).await?.is_some() {
+            self.bypass_cache(id);
+            return Ok(None);
+        }
+        Ok(Some(pvc))
     }
 
     /// Makes all later attempts read a PVC from the API server, because the PVC may have a volume.
@@ -274,7 +322,7 @@ impl PvcReconciler {
     fn bypass_cache(&self, id: &ObjectId) {
         // On a node, no watch fills or clears the cache.
         if self.context.driver.local_node().is_none() {
-            self.cache.lock().always_read_from_api(id);
+            self.pvc_cache.lock().always_read_from_api(id);
         }
     }
 
@@ -282,29 +330,30 @@ impl PvcReconciler {
     /// populator. Returns whether a volume was created.
     async fn provision(
         &self,
-        claim: Box<PersistentVolumeClaim>,
+        pvc: Box<PersistentVolumeClaim>,
         class: Arc<StorageClass>,
         attempts: &mut RetryState,
     ) -> Result<bool, ReconcileError> {
-        match next_step(&claim, &class) {
-            // The PVC stays in the queue, so that its failures count for an outage.
-            ProvisioningStep::WaitForScheduler if attempts.has_begun_step() => {
-                attempts.begin_step("schedule", &())?;
-                attempts.require_step_age(RESCHEDULING_TIME).map(|()| false)
+        match next_step(&pvc, &class) {
+            ProvisioningStep::WaitForScheduler => {
+                // A PVC that went back to the scheduler stays in the queue for a while, so that its
+                // failed calls still count towards the detection of a storage outage.
+                if attempts.has_begun_step() {
+                    attempts.begin_step("schedule", &())?;
+                    attempts.require_step_age(RESCHEDULING_TIME)?;
+                }
+                Ok(false)
             }
-            ProvisioningStep::WaitForScheduler => Ok(false),
             ProvisioningStep::WaitForPopulator(kind) => {
-                let note =
+                let message =
                     format!("Waiting for a volume populator to fill the volume from a {kind}");
-                self.context.events.emit_normal(claim.object_ref(&()), "Provisioning", &note);
+                self.context.events.emit_normal(pvc.object_ref(&()), "Provisioning", &message);
                 Ok(false)
             }
             ProvisioningStep::Create => {
-                attempts.begin_step(
-                    "create",
-                    &(class.uid(), claim.annotations().get(SELECTED_NODE_ANNOTATION)),
-                )?;
-                let request = Arc::new(self.build_request(claim, class, attempts).await?);
+                let selected_node = pvc.annotations().get(SELECTED_NODE_ANNOTATION);
+                attempts.begin_step("create", &(class.uid(), selected_node))?;
+                let request = Arc::new(self.build_request(pvc, class, attempts).await?);
                 self.create_volume(&request).await
             }
         }
@@ -314,32 +363,32 @@ impl PvcReconciler {
     /// VolumeAttributesClass and the data source.
     async fn build_request(
         &self,
-        mut claim: Box<PersistentVolumeClaim>,
+        mut pvc: Box<PersistentVolumeClaim>,
         class: Arc<StorageClass>,
         attempts: &RetryState,
     ) -> Result<ProvisioningRequest, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
         if !config.features.attributes_classes {
-            claim.spec.get_or_insert_default().volume_attributes_class_name = None;
+            pvc.spec.get_or_insert_default().volume_attributes_class_name = None;
         }
         let class = match driver.in_tree_plugin_named(&class.provisioner) {
-            Some(kind) => Arc::new(kind.storage_class_to_csi(Arc::unwrap_or_clone(class))?),
+            Some(plugin) => Arc::new(plugin.storage_class_to_csi(Arc::unwrap_or_clone(class))?),
             None => class,
         };
-        let request = ProvisioningRequest::new(*claim, class, config)?;
-        let places = self.choose_topology(&request, attempts).await?.map(Arc::new);
+        let request = ProvisioningRequest::new(*pvc, class, config)?;
+        let topology = self.choose_topology(&request, attempts).await?.map(Arc::new);
         let attributes = match request.attributes_class_name() {
-            Some(class) => {
-                attributes_class::read_attributes_class_parameters(client, driver, class).await?
+            Some(name) => {
+                attributes_class::read_attributes_class_parameters(client, driver, name).await?
             }
             None => Default::default(),
         };
         let target = RequestedVolume {
             driver,
-            namespace: request.claim.namespace.as_deref().unwrap_or_default(),
-            size: requested_bytes(&request.spec)?,
-            mode: request.volume_mode(),
-            may_convert: !config.prevent_volume_mode_conversion,
+            namespace: request.pvc_ref.namespace.as_deref().unwrap_or_default(),
+            size_bytes: requested_bytes(&request.spec)?,
+            volume_mode: request.volume_mode(),
+            may_convert_mode: !config.prevent_volume_mode_conversion,
         };
         let source = match PvcDataSource::from_pvc_spec(&request.spec)? {
             PvcDataSource::CloneOrRestore(kind, name) => {
@@ -347,7 +396,7 @@ impl PvcReconciler {
             }
             PvcDataSource::Empty | PvcDataSource::Populator(_) => None,
         };
-        Ok(ProvisioningRequest { places, attributes, source, ..request })
+        Ok(ProvisioningRequest { topology, attributes, source, ..request })
     }
 
     /// Chooses the topology requirements for a volume, if this process manages the whole cluster
@@ -363,28 +412,28 @@ impl PvcReconciler {
         if driver.scope != (ManagedScope::Cluster { has_topology: true }) {
             return Ok(None);
         }
-        let wanted = TopologyRequest {
-            pvc_name: request.claim.name.as_deref().unwrap_or_default(),
-            selected_node: request.node.as_deref(),
+        let topology_request = TopologyRequest {
+            pvc_name: request.pvc_ref.name.as_deref().unwrap_or_default(),
+            selected_node: request.selected_node.as_deref(),
             allowed_topologies: request.class.allowed_topologies.as_deref().unwrap_or_default(),
             is_strict: config.strict_topology,
             uses_immediate_topology: config.immediate_topology,
         };
-        let places = self.locations.choose_requirements(client, driver, wanted).await;
-        if let (Err(ReconcileError::Failed(_)), Some(node)) = (&places, &request.node)
+        let result = self.locations.choose_requirements(client, driver, topology_request).await;
+        if let Err(ReconcileError::Failed(_)) = &result
+            && let Some(node) = &request.selected_node
             && let Some(reason) =
                 selected_node::why_node_is_unusable(&self.context, node, attempts.step_age())
                     .await?
         {
-            return Err(
-                selected_node::reschedule_pvc(client, &request.pvc_id(), node, reason).await
-            );
+            let pvc_id = request.pvc_id();
+            return Err(selected_node::reschedule_pvc(client, &pvc_id, node, reason).await);
         }
-        places
+        result
     }
 
     /// Reads a PV from the API server. Returns None if the PV does not exist.
-    async fn read_pv(&self, volume: &str) -> Result<Option<Box<PersistentVolume>>, ReconcileError> {
-        Ok(Api::all(self.context.client.clone()).get_opt(volume).await?.map(Box::new))
+    async fn read_pv(&self, name: &str) -> Result<Option<Box<PersistentVolume>>, ReconcileError> {
+        Ok(Api::all(self.context.client.clone()).get_opt(name).await?.map(Box::new))
     }
 }

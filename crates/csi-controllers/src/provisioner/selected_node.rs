@@ -33,15 +33,13 @@ pub(super) async fn why_node_is_unusable(
     if Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(node).await?.is_none() {
         return Ok(Some(format!("node {node} does not exist")));
     }
-    Ok(match Api::<CSINode>::all(client.clone()).get_opt(node).await? {
-        None => Some(format!("node {node} has no CSINode")),
-        Some(drivers)
-            if driver.csi_node_entry(&drivers).is_none() && waited >= REGISTRATION_GRACE_PERIOD =>
-        {
-            Some(format!("the driver is not registered on node {node}"))
-        }
-        Some(_) => None,
-    })
+    let Some(csi_node) = Api::<CSINode>::all(client.clone()).get_opt(node).await? else {
+        return Ok(Some(format!("node {node} has no CSINode")));
+    };
+    if driver.csi_node_entry(&csi_node).is_none() && waited >= REGISTRATION_GRACE_PERIOD {
+        return Ok(Some(format!("the driver is not registered on node {node}")));
+    }
+    Ok(None)
 }
 
 /// Sets or removes the selected node of a PVC, and returns whether the PVC was changed.
@@ -49,16 +47,18 @@ pub(super) async fn why_node_is_unusable(
 /// The PVC stays unchanged if it is bound, or if its selected node is no longer `expected_node`.
 pub(super) async fn change_selected_node(
     client: &Client,
-    claim: &ObjectId,
-    from: Option<&str>,
-    to: Option<&str>,
+    pvc_id: &ObjectId,
+    expected_node: Option<&str>,
+    new_node: Option<&str>,
 ) -> Result<bool, ReconcileError> {
-    update_metadata::<PersistentVolumeClaim>(client, claim, |claim| {
-        let annotations = claim.annotations.get_or_insert_default();
-        let old = annotations.remove(SELECTED_NODE_ANNOTATION);
+    update_metadata::<PersistentVolumeClaim>(client, pvc_id, |metadata| {
+        let annotations = metadata.annotations.get_or_insert_default();
+        let old_node = annotations.remove(SELECTED_NODE_ANNOTATION);
         annotations.remove(REPORTER_ANNOTATION);
-        annotations.extend(to.map(|node| (SELECTED_NODE_ANNOTATION.to_owned(), node.to_owned())));
-        old.as_deref() == from && !annotations.contains_key(BIND_COMPLETED_ANNOTATION)
+        if let Some(new_node) = new_node {
+            annotations.insert(SELECTED_NODE_ANNOTATION.to_owned(), new_node.to_owned());
+        }
+        old_node.as_deref() == expected_node && !annotations.contains_key(BIND_COMPLETED_ANNOTATION)
     })
     .await
 }
@@ -68,11 +68,11 @@ pub(super) async fn change_selected_node(
 /// Returns the error for the user, which is `reason` with a note about the rescheduling.
 pub(super) async fn reschedule_pvc(
     client: &Client,
-    claim: &ObjectId,
+    pvc_id: &ObjectId,
     node: &str,
     reason: String,
 ) -> ReconcileError {
-    match change_selected_node(client, claim, Some(node), None).await {
+    match change_selected_node(client, pvc_id, Some(node), None).await {
         Ok(true) => format!("{reason} (asking the scheduler for another node)").into(),
         Ok(false) => reason.into(),
         Err(error) => {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use csi_identity::ControllerCapability::CreateDeleteSnapshot;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
-use kube::api::ListParams;
+use kube::api::{ListParams, ObjectMeta};
 use kube::runtime::watcher::Event;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
@@ -55,9 +55,20 @@ pub(super) struct SourceProtection {
     /// Whether this replica is the leader. Only the leader knows which clones and restores are
     /// running, so no other replica changes a finalizer when a request begins or ends.
     is_leader: bool,
-    /// One of them is held from the check whether a source is needed until the write.
-    locks: [Mutex<()>; 16],
-    refused: Once,
+    /// The locks for the sources, chosen by a hash of the source's name. A lock is held from the
+    /// check whether the source is needed until the finalizer is written.
+    source_locks: [Mutex<()>; 16],
+    /// The guard that logs a missing RBAC permission for VolumeSnapshots only once.
+    forbidden_warning: Once,
+}
+
+/// The result of searching a namespace for the PVCs that need a source.
+struct SourceUsers {
+    /// The pending PVCs that wait for a clone or restore of the source.
+    pending_pvcs: Vec<ObjectId>,
+    /// Whether a PVC with the source's name exists, and this process
+    /// [cleans up its finalizer](cleans_up_finalizer_of).
+    has_finalizer_cleanup: bool,
 }
 
 /// Creates the leader's source protection, and starts the cleanup of leftover finalizers.
@@ -66,60 +77,70 @@ pub(super) fn start(
     watches: &mut SharedWatches,
     unfinished: &UnfinishedVolumes,
 ) -> Arc<SourceProtection> {
-    let config = &context.config;
-    let protection = SourceProtection::new(context, unfinished, true);
-    let queue = WorkQueue::start(&protection.context, watches, Arc::clone(&protection));
-    let driver = Arc::clone(&protection.context.driver);
-    let default =
-        if driver.local_node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
-    watches.pvc_listeners.push(Box::new(move |event| {
-        if let Event::Apply(claim) | Event::InitApply(claim) = event
-            && is_blocked_by_clone_finalizer(claim, &driver)
-        {
-            queue.add(ObjectId::from_object(claim));
-        }
-        if let Event::Apply(clone) | Event::Delete(clone) = event
-            && (!is_pending(clone) || matches!(event, Event::Delete(_)))
-            && let Some(Ok(PvcDataSource::CloneOrRestore(SourceKind::Pvc, name))) =
-                clone.spec.as_ref().map(PvcDataSource::from_pvc_spec)
-        {
-            queue.wake(&ObjectId {
-                key: ObjectKey { name, ..ObjectKey::from_object(clone) },
-                uid: None,
-            });
-        }
-    }));
-    let interval = config.snapshot_orphan_sweep_interval.unwrap_or(default);
-    let has_snapshots = protection.context.driver.has_capability(CreateDeleteSnapshot);
-    if has_snapshots && !interval.is_zero() {
-        let protection = Arc::clone(&protection);
-        watches.spawn(async move {
-            loop {
-                match protection.sweep_snapshots().await {
-                    // The cluster has no CRDs of snapshots.
-                    Ok(()) | Err(ReconcileError::ObjectDeleted | ReconcileError::MissingApi(_)) => {
-                    }
-                    Err(error @ ReconcileError::Forbidden(_)) => protection.warn_once(&error),
-                    Err(error) => tracing::warn!("cannot look for unused finalizers: {error}"),
-                }
-                sleep(interval).await;
-            }
-        });
-    }
+    let is_leader = true;
+    let protection = SourceProtection::new(context, unfinished, is_leader);
+    start_pvc_cleanup(&protection, watches);
+    start_snapshot_sweep(&protection, watches);
     protection
 }
 
+/// Starts the queue that removes the clone finalizer from PVCs that are being deleted.
+fn start_pvc_cleanup(protection: &Arc<SourceProtection>, watches: &mut SharedWatches) {
+    let queue = WorkQueue::start(&protection.context, watches, Arc::clone(protection));
+    let driver = Arc::clone(&protection.context.driver);
+    watches.pvc_listeners.push(Box::new(move |event| {
+        if let Event::Apply(pvc) | Event::InitApply(pvc) = event
+            && is_blocked_by_clone_finalizer(pvc, &driver)
+        {
+            queue.add(ObjectId::from_object(pvc));
+        }
+        // When a clone is bound or deleted, its source may no longer need the finalizer.
+        if let Event::Apply(clone) | Event::Delete(clone) = event
+            && (!is_pending(clone) || matches!(event, Event::Delete(_)))
+            && let Some(Ok(PvcDataSource::CloneOrRestore(SourceKind::Pvc, source_name))) =
+                clone.spec.as_ref().map(PvcDataSource::from_pvc_spec)
+        {
+            let source_key = ObjectKey { name: source_name, ..ObjectKey::from_object(clone) };
+            queue.wake(&ObjectId { key: source_key, uid: None });
+        }
+    }));
+}
+
+/// Starts the task that periodically removes unused restore finalizers from VolumeSnapshots.
+fn start_snapshot_sweep(protection: &Arc<SourceProtection>, watches: &mut SharedWatches) {
+    let ControllerContext { driver, config, .. } = &protection.context;
+    let default_interval =
+        if driver.local_node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
+    let interval = config.snapshot_orphan_sweep_interval.unwrap_or(default_interval);
+    if !driver.has_capability(CreateDeleteSnapshot) || interval.is_zero() {
+        return;
+    }
+    let protection = Arc::clone(protection);
+    watches.spawn(async move {
+        loop {
+            match protection.sweep_snapshots().await {
+                Ok(()) => {}
+                // The cluster does not have the snapshot CRDs.
+                Err(ReconcileError::ObjectDeleted | ReconcileError::MissingApi(_)) => {}
+                Err(error @ ReconcileError::Forbidden(_)) => protection.warn_once(&error),
+                Err(error) => tracing::warn!("cannot look for unused finalizers: {error}"),
+            }
+            sleep(interval).await;
+        }
+    });
+}
+
 /// Returns whether a PVC is being deleted and has a clone finalizer that this process must remove.
-fn is_blocked_by_clone_finalizer(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
-    claim.metadata.deletion_timestamp.is_some()
-        && claim.finalizers().iter().any(|it| it == CLONE_FINALIZER)
-        && cleans_up_finalizer_of(claim, driver)
+fn is_blocked_by_clone_finalizer(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
+    pvc.metadata.deletion_timestamp.is_some()
+        && pvc.finalizers().iter().any(|name| name == CLONE_FINALIZER)
+        && cleans_up_finalizer_of(pvc, driver)
 }
 
 /// Returns whether this process removes a leftover clone finalizer when the PVC is deleted.
-fn cleans_up_finalizer_of(claim: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
+fn cleans_up_finalizer_of(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     matches!(
-        driver.owner_of_pvc(claim),
+        driver.owner_of_pvc(pvc),
         None | Some(ObjectOwner::ThisProcess | ObjectOwner::UnspecifiedNode)
     )
 }
@@ -135,18 +156,15 @@ impl Reconciler for SourceProtection {
         if self.release_if_unused(SourceKind::Pvc, id).await? {
             return Ok(());
         }
-        let about = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_normal(
-            about,
-            "CloningProtection",
-            "Waiting until its clones are created",
-        );
+        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
+        let message = "Waiting until its clones are created";
+        self.context.events.emit_normal(pvc_ref, "CloningProtection", message);
         Err(attempts.requeue_after(CLONE_POLL_INTERVAL))
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_warning(about, "CloningProtectionFailed", error);
+        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(pvc_ref, "CloningProtectionFailed", error);
     }
 }
 
@@ -158,9 +176,13 @@ impl SourceProtection {
         is_leader: bool,
     ) -> Arc<Self> {
         let worker_count = context.config.cloning_protection_threads.get();
-        let context = ControllerContext { worker_count, ..context.clone() };
-        let (unfinished, locks) = (unfinished.clone(), Default::default());
-        Arc::new(Self { context, unfinished, is_leader, locks, refused: Once::new() })
+        Arc::new(Self {
+            context: ControllerContext { worker_count, ..context.clone() },
+            unfinished: unfinished.clone(),
+            is_leader,
+            source_locks: Default::default(),
+            forbidden_warning: Once::new(),
+        })
     }
 
     /// Records a request as unfinished, and adds the finalizer to its source.
@@ -170,15 +192,16 @@ impl SourceProtection {
         &self,
         request: &Arc<ProvisioningRequest>,
     ) -> Result<(), ReconcileError> {
-        let Some(source) = request.source.as_ref().filter(|it| it.is_here) else {
+        let Some(source) = request.source.as_ref().filter(|source| source.is_managed_here) else {
             return Ok(self.unfinished.save(Arc::clone(request)).await?);
         };
-        let is_first = !self.unfinished.contains(&request.pvc_id());
+        let is_first_call = !self.unfinished.contains(&request.pvc_id());
         self.unfinished.save(Arc::clone(request)).await?;
-        let lock = self.lock_source(&source.key).await;
+        let source_guard = self.lock_source(&source.key).await;
         let result = self.set_finalizer_as_leader(source.kind, &source.id(), true).await;
-        drop(lock);
-        if result.is_err() && is_first {
+        drop(source_guard);
+        // Before the first call, no volume can exist, so the record is not needed.
+        if result.is_err() && is_first_call {
             self.abandon_request(request).await?;
         }
         result
@@ -190,7 +213,8 @@ impl SourceProtection {
         &self,
         request: &ProvisioningRequest,
     ) -> Result<(), ReconcileError> {
-        self.end_request(request, true).await
+        let is_pvc_done = true;
+        self.end_request(request, is_pvc_done).await
     }
 
     /// Ends a request that has certainly left no volume. The PVC may still be retried.
@@ -198,7 +222,8 @@ impl SourceProtection {
         &self,
         request: &ProvisioningRequest,
     ) -> Result<(), ReconcileError> {
-        self.end_request(request, false).await
+        let is_pvc_done = false;
+        self.end_request(request, is_pvc_done).await
     }
 
     /// Stops protecting the source of a request, although the request stays unfinished.
@@ -206,10 +231,13 @@ impl SourceProtection {
         &self,
         mut request: ProvisioningRequest,
     ) -> Result<(), ReconcileError> {
-        let Some(source) = request.source.clone() else { return Ok(()) };
-        request.source.iter_mut().for_each(|it| it.is_here = false);
+        let Some(source) = &mut request.source else { return Ok(()) };
+        source.is_managed_here = false;
+        let source_kind = source.kind;
+        let source_id = source.id();
         self.unfinished.save(Arc::new(request)).await?;
-        self.release_if_unused(source.kind, &source.id()).await.map(drop)
+        self.release_if_unused(source_kind, &source_id).await?;
+        Ok(())
     }
 
     /// Removes the finalizer from a request's source unless the source is still needed, and then
@@ -217,55 +245,60 @@ impl SourceProtection {
     async fn end_request(
         &self,
         request: &ProvisioningRequest,
-        has_volume: bool,
+        is_pvc_done: bool,
     ) -> Result<(), ReconcileError> {
-        // Held to the end. Otherwise two copies that end together would each leave it to the other.
-        let _lock;
-        if let Some(source) = request.source.as_ref().filter(|it| it.is_here) {
-            _lock = self.lock_source(&source.key).await;
-            let mut is_needed =
-                self.unfinished.any_source(|claim, it| it == source && *claim != request.pvc_id());
+        // The lock is held until the request is removed. Otherwise, two requests that end together
+        // would each leave the finalizer for the other request to remove.
+        let _source_guard;
+        if let Some(source) = request.source.as_ref().filter(|source| source.is_managed_here) {
+            _source_guard = self.lock_source(&source.key).await;
+            let ending_pvc = request.pvc_id();
+            let mut is_needed = self
+                .unfinished
+                .any_source(|pvc_id, other_source| other_source == source && *pvc_id != ending_pvc);
             if !is_needed && source.kind == SourceKind::Pvc {
-                // A clone that waits for its next attempt needs it too.
-                let (clones, is_watched) =
-                    self.list_source_users(SourceKind::Pvc, &source.key).await?;
-                is_needed =
-                    is_watched && clones.iter().any(|it| !has_volume || *it != request.pvc_id());
+                // A clone that waits for its next attempt also needs the source.
+                let users = self.list_source_users(SourceKind::Pvc, &source.key).await?;
+                let has_waiting_clone =
+                    users.pending_pvcs.iter().any(|pvc_id| !is_pvc_done || *pvc_id != ending_pvc);
+                is_needed = users.has_finalizer_cleanup && has_waiting_clone;
             }
             if !is_needed {
                 self.set_finalizer_as_leader(source.kind, &source.id(), false).await?;
             }
         }
-        Ok(self
-            .unfinished
+        self.unfinished
             .remove(request)
-            .map_err(|error| format!("cannot remove a file: {error}"))?)
+            .map_err(|error| format!("cannot remove a file: {error}"))?;
+        Ok(())
     }
 
     /// Removes the restore finalizer from all VolumeSnapshots that no restore needs.
     async fn sweep_snapshots(&self) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, events, .. } = &self.context;
-        let mut held = Vec::new();
-        let snapshots = Api::<VolumeSnapshot>::all(client.clone());
-        pagination::for_each_object(&snapshots, ListParams::default(), |snapshot| {
-            if snapshot.finalizers().iter().any(|it| it == RESTORE_FINALIZER) {
-                held.push(snapshot);
+        let mut protected_snapshots = Vec::new();
+        let snapshot_api = Api::<VolumeSnapshot>::all(client.clone());
+        pagination::for_each_object(&snapshot_api, ListParams::default(), |snapshot| {
+            if snapshot.finalizers().iter().any(|name| name == RESTORE_FINALIZER) {
+                protected_snapshots.push(snapshot);
             }
         })
         .await?;
-        for snapshot in held {
-            // The content goes first. Without it, there is nothing left to protect.
-            let (id, content) =
-                (ObjectId::from_object(&snapshot), read_snapshot_content(client, &snapshot).await?);
-            if content.is_none_or(|it| {
-                driver.owner_of_snapshot_content(&it.spec.driver, &it) == ObjectOwner::ThisProcess
-            }) && let Err(error) = self.release_if_unused(SourceKind::Snapshot, &id).await
-            {
-                events.emit_warning(
-                    id.object_reference::<VolumeSnapshot>(&()),
-                    "SourceProtectionFailed",
-                    &error,
-                );
+        for snapshot in protected_snapshots {
+            let id = ObjectId::from_object(&snapshot);
+            // The VolumeSnapshotContent is deleted before its VolumeSnapshot. Without the content,
+            // nothing is left to protect, so any provisioner may remove the finalizer.
+            let may_release =
+                read_snapshot_content(client, &snapshot).await?.is_none_or(|content| {
+                    let owner = driver.owner_of_snapshot_content(&content.spec.driver, &content);
+                    owner == ObjectOwner::ThisProcess
+                });
+            if !may_release {
+                continue;
+            }
+            if let Err(error) = self.release_if_unused(SourceKind::Snapshot, &id).await {
+                let snapshot_ref = id.object_reference::<VolumeSnapshot>(&());
+                events.emit_warning(snapshot_ref, "SourceProtectionFailed", &error);
             }
         }
         Ok(())
@@ -277,17 +310,21 @@ impl SourceProtection {
     async fn release_if_unused(
         &self,
         kind: SourceKind,
-        source: &ObjectId,
+        source_id: &ObjectId,
     ) -> Result<bool, ReconcileError> {
-        let _lock = self.lock_source(&source.key).await;
-        let is_needed = self
-            .unfinished
-            .any_source(|_, it| it.is_here && it.kind == kind && it.key == source.key)
-            || !self.list_source_users(kind, &source.key).await?.0.is_empty();
-        if !is_needed {
-            self.write_finalizer(kind, source, false).await?;
+        let _source_guard = self.lock_source(&source_id.key).await;
+        let has_unfinished_request = self.unfinished.any_source(|_, source| {
+            source.is_managed_here && source.kind == kind && source.key == source_id.key
+        });
+        if has_unfinished_request {
+            return Ok(false);
         }
-        Ok(!is_needed)
+        let users = self.list_source_users(kind, &source_id.key).await?;
+        if !users.pending_pvcs.is_empty() {
+            return Ok(false);
+        }
+        self.write_finalizer(kind, source_id, false).await?;
+        Ok(true)
     }
 
     /// Lists the PVCs in a source's namespace, to find the pending PVCs that need the source.
@@ -295,20 +332,24 @@ impl SourceProtection {
         &self,
         kind: SourceKind,
         source: &ObjectKey,
-    ) -> Result<(Vec<ObjectId>, bool), ReconcileError> {
+    ) -> Result<SourceUsers, ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
-        let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);
-        let copy = Some(Ok(PvcDataSource::CloneOrRestore(kind, source.name.clone())));
-        let (mut copies, mut is_source_watched) = (Vec::new(), false);
-        pagination::for_each_object(&claims, ListParams::default(), |claim| {
-            is_source_watched |=
-                claim.name_any() == source.name && cleans_up_finalizer_of(&claim, driver);
-            if is_pending(&claim) && claim.spec.as_ref().map(PvcDataSource::from_pvc_spec) == copy {
-                copies.push(ObjectId::from_object(&claim));
+        let pvc_api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);
+        let wanted_source = PvcDataSource::CloneOrRestore(kind, source.name.clone());
+        let mut users = SourceUsers { pending_pvcs: Vec::new(), has_finalizer_cleanup: false };
+        pagination::for_each_object(&pvc_api, ListParams::default(), |pvc| {
+            if pvc.name_any() == source.name && cleans_up_finalizer_of(&pvc, driver) {
+                users.has_finalizer_cleanup = true;
+            }
+            if is_pending(&pvc)
+                && let Some(spec) = &pvc.spec
+                && PvcDataSource::from_pvc_spec(spec).is_ok_and(|source| source == wanted_source)
+            {
+                users.pending_pvcs.push(ObjectId::from_object(&pvc));
             }
         })
         .await?;
-        Ok((copies, is_source_watched))
+        Ok(users)
     }
 
     /// Adds or removes the finalizer of a source, if this replica is the leader.
@@ -318,50 +359,54 @@ impl SourceProtection {
     async fn set_finalizer_as_leader(
         &self,
         kind: SourceKind,
-        source: &ObjectId,
+        source_id: &ObjectId,
         is_needed: bool,
     ) -> Result<(), ReconcileError> {
         if !self.is_leader {
             return Ok(());
         }
-        match self.write_finalizer(kind, source, is_needed).await {
+        match self.write_finalizer(kind, source_id, is_needed).await {
             Err(error @ ReconcileError::Forbidden(_)) if kind == SourceKind::Snapshot => {
                 self.warn_once(&error);
+                Ok(())
             }
-            result => result?,
+            result => result,
         }
-        Ok(())
     }
 
     /// Adds or removes the clone finalizer of a PVC, or the restore finalizer of a VolumeSnapshot.
     async fn write_finalizer(
         &self,
         kind: SourceKind,
-        source: &ObjectId,
+        source_id: &ObjectId,
         is_needed: bool,
     ) -> Result<(), ReconcileError> {
         let client = &self.context.client;
-        let change = |finalizer| move |it: &mut _| change_finalizer(it, finalizer, is_needed);
+        let finalizer = match kind {
+            SourceKind::Pvc => CLONE_FINALIZER,
+            SourceKind::Snapshot => RESTORE_FINALIZER,
+        };
+        let change = |metadata: &mut ObjectMeta| change_finalizer(metadata, finalizer, is_needed);
         match kind {
             SourceKind::Pvc => {
-                update_metadata::<PersistentVolumeClaim>(client, source, change(CLONE_FINALIZER))
-                    .await?
+                update_metadata::<PersistentVolumeClaim>(client, source_id, change).await?;
             }
             SourceKind::Snapshot => {
-                update_metadata::<VolumeSnapshot>(client, source, change(RESTORE_FINALIZER)).await?
+                update_metadata::<VolumeSnapshot>(client, source_id, change).await?;
             }
-        };
+        }
         Ok(())
     }
 
     /// Logs that the finalizers of VolumeSnapshots cannot be changed, but only the first time.
     fn warn_once(&self, error: &ReconcileError) {
-        self.refused.call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
+        self.forbidden_warning
+            .call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
     }
 
     /// Takes the lock for a source PVC or VolumeSnapshot. Different sources can share a lock.
     async fn lock_source(&self, source: &ObjectKey) -> MutexGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
-        self.locks[hash as usize % self.locks.len()].lock().await
+        self.source_locks[hash as usize % self.source_locks.len()].lock().await
     }
 }

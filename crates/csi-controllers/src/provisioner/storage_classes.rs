@@ -17,7 +17,8 @@ use crate::volumes::driver_info::DriverInfo;
 /// The driver's StorageClasses from the watch, with the API server as the fallback.
 #[derive(Clone)]
 pub(super) struct StorageClassCache {
-    known: WatchIndex<Arc<StorageClass>>,
+    /// The driver's StorageClasses by name. Their metadata is reduced to the name and the UID.
+    watched: WatchIndex<Arc<StorageClass>>,
     api: Api<StorageClass>,
     driver: Arc<DriverInfo>,
 }
@@ -25,57 +26,65 @@ pub(super) struct StorageClassCache {
 impl StorageClassCache {
     /// Creates a cache that the watch of StorageClasses keeps up to date.
     pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
-        let (api, driver) = (Api::all(context.client.clone()), Arc::clone(&context.driver));
-        let classes = Self { known: WatchIndex::default(), api, driver };
-        let Self { known, driver, .. } = classes.clone();
+        let cache = Self {
+            watched: WatchIndex::default(),
+            api: Api::all(context.client.clone()),
+            driver: Arc::clone(&context.driver),
+        };
+        let watched = cache.watched.clone();
+        let driver = Arc::clone(&cache.driver);
         watches.storage_class_listeners.push(Box::new(move |event| {
-            known.update(event, |class| {
+            watched.update(event, |class| {
+                if !driver.owns_storage_class(class) {
+                    return None;
+                }
                 let name = class.metadata.name.clone();
                 let metadata = ObjectMeta { name, uid: class.uid(), ..ObjectMeta::default() };
-                driver
-                    .owns_storage_class(class)
-                    .then(|| Arc::new(StorageClass { metadata, ..class.clone() }))
+                Some(Arc::new(StorageClass { metadata, ..class.clone() }))
             });
         }));
-        classes
+        cache
     }
 
     /// Returns a StorageClass by name. Fails if it does not exist or belongs to another
     /// provisioner.
     pub(super) async fn get(&self, name: &str) -> Result<Arc<StorageClass>, ReconcileError> {
-        if let Some(class) = self.known.get(name) {
+        if let Some(class) = self.watched.get(name) {
             return Ok(class);
         }
-        // The watch may be late.
-        match self.api.get_opt(name).await? {
-            Some(class) if self.driver.owns_storage_class(&class) => Ok(Arc::new(class)),
-            Some(class) => {
-                Err(format!("StorageClass {name} belongs to the provisioner {}", class.provisioner)
-                    .into())
-            }
-            None => Err(ReconcileError::Blocked(
+        // The watch may not have shown a new StorageClass yet.
+        let Some(class) = self.api.get_opt(name).await? else {
+            return Err(ReconcileError::Blocked(
                 FailureCause::DependencyMissing,
                 format!("StorageClass {name} does not exist"),
-            )),
+            ));
+        };
+        if !self.driver.owns_storage_class(&class) {
+            let owner = &class.provisioner;
+            return Err(format!("StorageClass {name} belongs to the provisioner {owner}").into());
         }
+        Ok(Arc::new(class))
     }
 
     /// Returns whether the watch shows a StorageClass of this driver with the given name.
     ///
     /// Returns None instead of false until the watch has listed all StorageClasses.
     pub(super) fn is_own_class(&self, name: &str) -> Option<bool> {
-        let is_ours = self.known.any_value(|class| class.metadata.name.as_deref() == Some(name));
-        (is_ours || self.known.is_complete()).then_some(is_ours)
+        if self.watched.any_value(|class| class.metadata.name.as_deref() == Some(name)) {
+            return Some(true);
+        }
+        if self.watched.is_complete() { Some(false) } else { None }
     }
 
     /// Returns all StorageClasses of the driver. They are read from the API server until the watch
     /// has listed them.
     pub(super) async fn list(&self) -> Result<Vec<StorageClass>, ReconcileError> {
-        if self.known.is_complete() {
-            return Ok(self.known.values().into_iter().map(Arc::unwrap_or_clone).collect());
+        if self.watched.is_complete() {
+            return Ok(self.watched.values().into_iter().map(Arc::unwrap_or_clone).collect());
         }
-        let all = self.api.list(&ListParams::default()).await?.items;
-        Ok(all.into_iter().filter(|class| self.driver.owns_storage_class(class)).collect())
+        let mut classes = self.api.list(&ListParams::default()).await?.items;
+        classes.retain(|class| self.driver.owns_storage_class(class));
+        Ok(classes)
     }
 }
 

@@ -36,12 +36,17 @@ const DIRECTORY_MODE: u32 = 0o700;
 /// A state file contains the whole request, because the PVC may be gone after a restart.
 #[derive(Clone, Default)]
 pub(super) struct UnfinishedVolumes {
-    /// None if a restart may leave volumes behind, as with external-provisioner.
-    dir: Option<PathBuf>,
-    requests: Arc<Mutex<HashMap<ObjectId, UnfinishedVolume>>>,
+    /// The directory for the state files. If it is None, the requests are kept only in memory, and
+    /// a restart can leak volumes, as with external-provisioner.
+    directory: Option<PathBuf>,
+    volumes: Arc<Mutex<HashMap<ObjectId, UnfinishedVolume>>>,
 }
 
-type UnfinishedVolume = (Arc<ProvisioningRequest>, PvcState);
+/// One CreateVolume request whose outcome is unknown, with the known state of its PVC.
+struct UnfinishedVolume {
+    request: Arc<ProvisioningRequest>,
+    pvc_state: PvcState,
+}
 
 /// The known state of the PVC of an unfinished CreateVolume call.
 ///
@@ -61,10 +66,10 @@ pub(super) enum PvcState {
 
 impl PvcState {
     /// Returns the state that a PVC shows. `is_gone` says that the watch has reported its removal.
-    pub(super) fn from_pvc(claim: &PersistentVolumeClaim, is_gone: bool) -> Self {
-        if is_bound(claim) {
+    pub(super) fn from_pvc(pvc: &PersistentVolumeClaim, is_gone: bool) -> Self {
+        if is_bound(pvc) {
             Self::Bound
-        } else if is_gone || claim.metadata.deletion_timestamp.is_some() {
+        } else if is_gone || pvc.metadata.deletion_timestamp.is_some() {
             Self::Deleted
         } else {
             Self::Pending
@@ -75,25 +80,24 @@ impl PvcState {
 impl UnfinishedVolumes {
     /// Creates the state directory if necessary, and loads the requests that an earlier process has
     /// left there. A file that cannot be read is logged and skipped.
-    pub(super) fn open(dir: Option<PathBuf>) -> io::Result<Self> {
-        let mut requests = HashMap::new();
-        let Some(dir) = dir else { return Ok(Self::default()) };
-        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(&dir)?;
-        make_private(&dir, DIRECTORY_MODE);
-        for file in fs::read_dir(&dir)? {
-            let path = file?.path();
-            if path.extension().is_some_and(|it| it == TEMPORARY_EXTENSION) {
-                // It was not written to the end, so the call had not begun.
+    pub(super) fn open(directory: Option<PathBuf>) -> io::Result<Self> {
+        let Some(directory) = directory else { return Ok(Self::default()) };
+        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(&directory)?;
+        make_private(&directory, DIRECTORY_MODE);
+        let mut volumes = HashMap::new();
+        for entry in fs::read_dir(&directory)? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == TEMPORARY_EXTENSION) {
+                // The file was not written completely, so the call had not begun.
                 fs::remove_file(path)?;
                 continue;
             }
             make_private(&path, if path.is_dir() { DIRECTORY_MODE } else { FILE_MODE });
-            let request = fs::read(&path).and_then(|text| {
-                Ok(Arc::new(serde_json::from_slice::<ProvisioningRequest>(&text)?))
-            });
-            match request {
+            match read_state_file(&path) {
                 Ok(request) => {
-                    drop(requests.insert(request.pvc_id(), (request, PvcState::Unknown)))
+                    let request = Arc::new(request);
+                    let volume = UnfinishedVolume { request, pvc_state: PvcState::Unknown };
+                    volumes.insert(volume.request.pvc_id(), volume);
                 }
                 Err(error) => {
                     let file = path.display();
@@ -101,48 +105,48 @@ impl UnfinishedVolumes {
                 }
             }
         }
-        Ok(Self { dir: Some(dir), requests: Arc::new(Mutex::new(requests)) })
+        Ok(Self { directory: Some(directory), volumes: Arc::new(Mutex::new(volumes)) })
     }
 
     /// Returns the IDs of all PVCs that have an unfinished request.
     pub(super) fn pvc_ids(&self) -> Vec<ObjectId> {
-        self.requests.lock().keys().cloned().collect()
+        self.volumes.lock().keys().cloned().collect()
     }
 
     /// Returns a copy of a PVC's unfinished request, if it has one.
-    pub(super) fn get(&self, claim: &ObjectId) -> Option<ProvisioningRequest> {
-        self.requests.lock().get(claim).map(|(request, _)| ProvisioningRequest::clone(request))
+    pub(super) fn get(&self, pvc_id: &ObjectId) -> Option<ProvisioningRequest> {
+        self.volumes.lock().get(pvc_id).map(|volume| ProvisioningRequest::clone(&volume.request))
     }
 
     /// Returns whether a PVC has an unfinished request.
-    pub(super) fn contains(&self, claim: &ObjectId) -> bool {
-        self.requests.lock().contains_key(claim)
+    pub(super) fn contains(&self, pvc_id: &ObjectId) -> bool {
+        self.volumes.lock().contains_key(pvc_id)
     }
 
     /// Returns the recorded state of a PVC, or `Unknown` if the PVC has no unfinished request.
-    pub(super) fn pvc_state(&self, claim: &ObjectId) -> PvcState {
-        self.requests.lock().get(claim).map_or(PvcState::Unknown, |(_, state)| *state)
+    pub(super) fn pvc_state(&self, pvc_id: &ObjectId) -> PvcState {
+        self.volumes.lock().get(pvc_id).map_or(PvcState::Unknown, |volume| volume.pvc_state)
     }
 
     /// Records the state of a PVC that has an unfinished request, unless a later state is known.
-    pub(super) fn record_pvc_state(&self, claim: &ObjectId, new: PvcState) {
-        if let Some((_, state)) = self.requests.lock().get_mut(claim) {
-            *state = new.max(*state);
+    pub(super) fn record_pvc_state(&self, pvc_id: &ObjectId, new_state: PvcState) {
+        if let Some(volume) = self.volumes.lock().get_mut(pvc_id) {
+            volume.pvc_state = new_state.max(volume.pvc_state);
         }
     }
 
     /// Returns the PVCs with an unfinished request that were deleted without ever being bound.
     pub(super) fn deleted_pvc_ids(&self) -> Vec<ObjectId> {
-        let mut claims = self.pvc_ids();
-        claims.retain(|claim| self.pvc_state(claim) == PvcState::Deleted);
-        claims
+        let mut pvc_ids = self.pvc_ids();
+        pvc_ids.retain(|pvc_id| self.pvc_state(pvc_id) == PvcState::Deleted);
+        pvc_ids
     }
 
     /// Returns whether any unfinished clone or restore satisfies `matches`, which gets the ID of
     /// the new PVC and its source.
     pub(super) fn any_source(&self, matches: impl Fn(&ObjectId, &ResolvedSource) -> bool) -> bool {
-        self.requests.lock().iter().any(|(claim, (request, _))| {
-            request.source.as_ref().is_some_and(|source| matches(claim, source))
+        self.volumes.lock().iter().any(|(pvc_id, volume)| {
+            volume.request.source.as_ref().is_some_and(|source| matches(pvc_id, source))
         })
     }
 
@@ -150,33 +154,25 @@ impl UnfinishedVolumes {
     ///
     /// This must have returned before CreateVolume is called, and again before the PV is written.
     pub(super) async fn save(&self, request: Arc<ProvisioningRequest>) -> Result<(), String> {
-        if let Some(dir) = self.dir.clone() {
-            let (path, text) = (dir.join(state_file_name(&request)), serde_json::to_vec(&*request));
-            let write = move || {
-                let new = path.with_extension(TEMPORARY_EXTENSION);
-                let mut options = File::options();
-                options.write(true).create(true).truncate(true).mode(FILE_MODE);
-                let mut file = options.open(&new)?;
-                file.write_all(&text?)?;
-                file.sync_all()?;
-                fs::rename(new, path)?;
-                File::open(dir)?.sync_all()
-            };
-            let written = spawn_blocking(write).await.unwrap_or_else(|panic| Err(panic.into()));
-            written.map_err(|error| format!("cannot write to the state directory: {error}"))?;
+        if let Some(directory) = self.directory.clone() {
+            let path = directory.join(state_file_name(&request));
+            let json = serde_json::to_vec(&*request);
+            let write = move || write_state_file(&directory, &path, json);
+            let result = spawn_blocking(write).await.unwrap_or_else(|panic| Err(panic.into()));
+            result.map_err(|error| format!("cannot write to the state directory: {error}"))?;
         }
-        let id = request.pvc_id();
-        let mut requests = self.requests.lock();
-        let state = requests.get(&id).map_or(PvcState::Pending, |(_, state)| *state);
-        requests.insert(id, (request, state));
+        let pvc_id = request.pvc_id();
+        let mut volumes = self.volumes.lock();
+        let pvc_state = volumes.get(&pvc_id).map_or(PvcState::Pending, |volume| volume.pvc_state);
+        volumes.insert(pvc_id, UnfinishedVolume { request, pvc_state });
         Ok(())
     }
 
     /// Removes a request and its state file, after the request has ended.
     pub(super) fn remove(&self, request: &ProvisioningRequest) -> io::Result<()> {
-        self.requests.lock().remove(&request.pvc_id());
-        match &self.dir {
-            Some(dir) => fs::remove_file(dir.join(state_file_name(request))),
+        self.volumes.lock().remove(&request.pvc_id());
+        match &self.directory {
+            Some(directory) => fs::remove_file(directory.join(state_file_name(request))),
             None => Ok(()),
         }
     }
@@ -184,12 +180,12 @@ impl UnfinishedVolumes {
     /// Marks the pending PVCs as `Unknown`, because this replica has lost the Lease and no longer
     /// watches them. Logs a possible leak for each request, unless its PVC is known to be deleted.
     pub(super) fn on_handover(&self) {
-        for (request, state) in self.requests.lock().values_mut() {
-            if *state == PvcState::Pending {
-                *state = PvcState::Unknown;
+        for volume in self.volumes.lock().values_mut() {
+            if volume.pvc_state == PvcState::Pending {
+                volume.pvc_state = PvcState::Unknown;
             }
-            if *state != PvcState::Deleted {
-                log_unknown_outcome(request);
+            if volume.pvc_state != PvcState::Deleted {
+                log_unknown_outcome(&volume.request);
             }
         }
     }
@@ -197,8 +193,11 @@ impl UnfinishedVolumes {
     /// Logs a possible leak for each request if there is no state directory, because no later
     /// process will know about these requests.
     pub(super) fn on_exit(&self) {
-        if self.dir.is_none() {
-            self.requests.lock().values().for_each(|(request, _)| log_unknown_outcome(request));
+        if self.directory.is_some() {
+            return;
+        }
+        for volume in self.volumes.lock().values() {
+            log_unknown_outcome(&volume.request);
         }
     }
 }
@@ -213,11 +212,31 @@ fn log_unknown_outcome(request: &ProvisioningRequest) {
     );
 }
 
+fn read_state_file(path: &Path) -> io::Result<ProvisioningRequest> {
+    let json = fs::read(path)?;
+    Ok(serde_json::from_slice(&json)?)
+}
+
+/// Writes a state file atomically, and syncs the file and its directory to the disk.
+fn write_state_file(
+    directory: &Path,
+    path: &Path,
+    json: serde_json::Result<Vec<u8>>,
+) -> io::Result<()> {
+    let temporary_path = path.with_extension(TEMPORARY_EXTENSION);
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(FILE_MODE);
+    let mut file = options.open(&temporary_path)?;
+    file.write_all(&json?)?;
+    file.sync_all()?;
+    fs::rename(temporary_path, path)?;
+    File::open(directory)?.sync_all()
+}
+
 /// Restricts the permissions of a state file or directory, because earlier releases let all users
 /// read them. A symlink is left unchanged.
 fn make_private(path: &Path, mode: u32) {
-    let is_plain = |metadata: fs::Metadata| !metadata.is_symlink();
-    if path.symlink_metadata().is_ok_and(is_plain)
+    if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_symlink())
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode))
     {
         tracing::warn!(path = %path.display(), "cannot make a state file private: {error}");

@@ -24,17 +24,17 @@ pub(super) async fn find_owner(
     namespace: &str,
     config: &ResolvedConfig,
 ) -> Option<OwnerReference> {
-    let (pod, levels) = (pod_reference(config), config.capacity_owner_level);
-    let Some(levels) = levels else { return pod.filter(|pod| !pod.uid.is_empty()) };
+    let pod = pod_reference(config);
+    let Some(levels) = config.capacity_owner_level else {
+        return pod.filter(|pod| !pod.uid.is_empty());
+    };
     let Some(pod) = pod else {
         tracing::warn!("the CSIStorageCapacity objects get no owner: $POD_NAME is not set");
         return None;
     };
     loop {
-        match find_ancestor(client, namespace, pod.clone(), levels)
-            .await
-            .map_err(ReconcileError::from)
-        {
+        let result = find_ancestor(client, namespace, pod.clone(), levels).await;
+        match result.map_err(ReconcileError::from) {
             Ok(owner) => return owner,
             Err(ReconcileError::ApiServerUnavailable(_)) => sleep(API_SERVER_RETRY_INTERVAL).await,
             Err(error) => {
@@ -64,29 +64,31 @@ fn pod_reference(config: &ResolvedConfig) -> Option<OwnerReference> {
 async fn find_ancestor(
     client: &Client,
     namespace: &str,
-    mut owner: OwnerReference,
+    mut reference: OwnerReference,
     levels: u32,
 ) -> kube::Result<Option<OwnerReference>> {
     if levels == 0 {
-        owner.uid =
-            read_referenced_object(client, namespace, &owner).await?.uid().unwrap_or_default();
+        reference.uid =
+            read_referenced_object(client, namespace, &reference).await?.uid().unwrap_or_default();
     }
     for _ in 0..levels {
-        let object = read_referenced_object(client, namespace, &owner).await?;
-        let controller = object.owner_references().iter().find(|it| it.controller == Some(true));
+        let object = read_referenced_object(client, namespace, &reference).await?;
+        let controller =
+            object.owner_references().iter().find(|owner| owner.controller == Some(true));
         let Some(controller) = controller.cloned() else { return Ok(None) };
-        owner = OwnerReference { block_owner_deletion: None, ..controller };
+        reference = OwnerReference { block_owner_deletion: None, ..controller };
     }
-    Ok(Some(owner))
+    Ok(Some(reference))
 }
 
 /// Reads the object that an owner reference points to.
 async fn read_referenced_object(
     client: &Client,
     namespace: &str,
-    owner: &OwnerReference,
+    reference: &OwnerReference,
 ) -> kube::Result<DynamicObject> {
-    let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
-    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, &owner.kind));
-    Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind).get(&owner.name).await
+    let OwnerReference { api_version, kind, name, .. } = reference;
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
+    Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource).get(name).await
 }

@@ -15,8 +15,12 @@ use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::api::watch_index::WatchIndex;
 use crate::volumes::driver_info::DriverInfo;
 
-/// What one object is about: a StorageClass, and the labels of a topology segment.
-pub(super) type CapacityKey = (String, Vec<(String, String)>);
+/// The StorageClass and the topology segment that one CSIStorageCapacity object describes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CapacityKey {
+    pub(super) storage_class_name: String,
+    pub(super) topology_labels: Vec<(String, String)>,
+}
 
 /// The CSIStorageCapacity objects of this process, as they were last read or written.
 pub(super) struct PublishedCapacities<'a> {
@@ -24,18 +28,20 @@ pub(super) struct PublishedCapacities<'a> {
     driver: &'a DriverInfo,
     /// The owner reference that each object gets. If it is None, objects keep their current owner.
     owner: Option<&'a OwnerReference>,
-    known: BTreeMap<CapacityKey, PublishedCapacity>,
-    /// Names of objects that have to go.
-    stale: Vec<String>,
+    objects: BTreeMap<CapacityKey, PublishedCapacity>,
+    /// The names of duplicate or obsolete objects that still have to be deleted.
+    names_to_delete: Vec<String>,
 }
 
 /// The fields of one CSIStorageCapacity object that decide whether it needs an update.
 struct PublishedCapacity {
     name: String,
-    version: Option<String>,
-    /// Capacity and largest volume. The API server may write the same size in another way.
-    bytes: [Option<i64>; 2],
-    has_owner: bool,
+    resource_version: Option<String>,
+    /// The capacity and the maximum volume size in bytes. They are compared as numbers, because
+    /// the API server may format the same size differently.
+    sizes: [Option<i64>; 2],
+    /// Whether the object's owner references need no change.
+    has_correct_owner: bool,
 }
 
 impl<'a> PublishedCapacities<'a> {
@@ -47,29 +53,31 @@ impl<'a> PublishedCapacities<'a> {
         driver: &'a DriverInfo,
         owner: Option<&'a OwnerReference>,
     ) -> Result<Self, ReconcileError> {
-        let mut objects = Self { api, driver, owner, known: BTreeMap::new(), stale: Vec::new() };
-        pagination::for_each_object(
-            api,
-            ListParams::default().labels(&driver.ownership_selector()),
-            |object| {
-                let twin = objects.record_object(object);
-                objects.stale.extend(twin.map(|it| it.name));
-            },
-        )
+        let mut published =
+            Self { api, driver, owner, objects: BTreeMap::new(), names_to_delete: Vec::new() };
+        let query = ListParams::default().labels(&driver.ownership_selector());
+        pagination::for_each_object(api, query, |object| {
+            if let Some(duplicate) = published.record_object(object) {
+                published.names_to_delete.push(duplicate.name);
+            }
+        })
         .await?;
-        Ok(objects)
+        Ok(published)
     }
 
     /// Returns whether a CSIStorageCapacity object exists for a StorageClass and topology segment.
-    pub(super) fn contains(&self, subject: &CapacityKey) -> bool {
-        self.known.contains_key(subject)
+    pub(super) fn contains(&self, key: &CapacityKey) -> bool {
+        self.objects.contains_key(key)
     }
 
     /// Returns whether the watch shows exactly the recorded objects, in the same resource versions.
-    pub(super) fn matches_watch(&self, versions: &WatchIndex<String>) -> bool {
-        versions.is_complete()
-            && versions.values().len() == self.known.len()
-            && self.known.values().all(|it| versions.get(&it.name) == it.version)
+    pub(super) fn matches_watch(&self, watched_versions: &WatchIndex<String>) -> bool {
+        let has_same_version = |object: &PublishedCapacity| {
+            watched_versions.get(&object.name) == object.resource_version
+        };
+        watched_versions.is_complete()
+            && watched_versions.values().len() == self.objects.len()
+            && self.objects.values().all(has_same_version)
     }
 
     /// Deletes all duplicate CSIStorageCapacity objects, and all objects that `is_wanted` rejects.
@@ -77,8 +85,10 @@ impl<'a> PublishedCapacities<'a> {
         &mut self,
         is_wanted: impl Fn(&CapacityKey) -> bool,
     ) -> Result<(), ReconcileError> {
-        self.stale.extend(self.known.extract_if(.., |it, _| !is_wanted(it)).map(|(_, it)| it.name));
-        while let Some(name) = self.stale.pop() {
+        for (_, object) in self.objects.extract_if(.., |key, _| !is_wanted(key)) {
+            self.names_to_delete.push(object.name);
+        }
+        while let Some(name) = self.names_to_delete.pop() {
             self.api.delete(&name, &DeleteParams::default()).await?;
         }
         Ok(())
@@ -87,21 +97,19 @@ impl<'a> PublishedCapacities<'a> {
     /// Creates or updates the CSIStorageCapacity object for a key, unless it is already up to date.
     pub(super) async fn publish(
         &mut self,
-        subject: &CapacityKey,
-        free: GetCapacityResponse,
+        key: &CapacityKey,
+        response: GetCapacityResponse,
     ) -> Result<(), ReconcileError> {
-        let bytes = [Some(free.available_capacity), free.maximum_volume_size];
-        let mut object = match self.known.get(subject) {
-            Some(known) if known.bytes == bytes && known.has_owner => return Ok(()),
-            // Charts allow to list them, but not all allow to get one.
-            Some(PublishedCapacity { name, .. }) => {
-                let query = ListParams::default().fields(&format!("metadata.name={name}"));
-                let mut found = self.api.list(&query).await?.items.into_iter();
-                found.find(|it| it.name_any() == *name).ok_or(ReconcileError::Conflict)?
+        let sizes = [Some(response.available_capacity), response.maximum_volume_size];
+        let mut object = match self.objects.get(key) {
+            Some(existing) if existing.sizes == sizes && existing.has_correct_owner => {
+                return Ok(());
             }
-            None => self.new_object(subject.clone()),
+            Some(existing) => self.read_object(&existing.name).await?,
+            None => self.new_object(key.clone()),
         };
-        [object.capacity, object.maximum_volume_size] = bytes.map(|it| it.map(bytes_to_quantity));
+        object.capacity = Some(bytes_to_quantity(response.available_capacity));
+        object.maximum_volume_size = response.maximum_volume_size.map(bytes_to_quantity);
         if let Some(owner) = self.owner {
             object.metadata.owner_references = Some(vec![owner.clone()]);
         }
@@ -113,16 +121,25 @@ impl<'a> PublishedCapacities<'a> {
         Ok(())
     }
 
+    /// Reads one CSIStorageCapacity object, and returns a conflict if it no longer exists.
+    ///
+    /// This uses a list request, because not all Helm charts grant the RBAC permission `get`.
+    async fn read_object(&self, name: &str) -> Result<CSIStorageCapacity, ReconcileError> {
+        let query = ListParams::default().fields(&format!("metadata.name={name}"));
+        let items = self.api.list(&query).await?.items;
+        items.into_iter().find(|object| object.name_any() == name).ok_or(ReconcileError::Conflict)
+    }
+
     /// Builds a CSIStorageCapacity object for a key, without sizes and without an owner.
-    fn new_object(&self, (storage_class_name, labels): CapacityKey) -> CSIStorageCapacity {
-        let match_labels = Some(labels.into_iter().collect());
+    fn new_object(&self, key: CapacityKey) -> CSIStorageCapacity {
+        let match_labels = Some(key.topology_labels.into_iter().collect());
         CSIStorageCapacity {
             metadata: ObjectMeta {
                 generate_name: Some("csisc-".to_owned()),
                 labels: Some(self.driver.ownership_labels()),
                 ..ObjectMeta::default()
             },
-            storage_class_name,
+            storage_class_name: key.storage_class_name,
             node_topology: Some(LabelSelector { match_labels, match_expressions: None }),
             ..CSIStorageCapacity::default()
         }
@@ -130,14 +147,22 @@ impl<'a> PublishedCapacities<'a> {
 
     /// Records a CSIStorageCapacity object, and returns the earlier record with the same key.
     fn record_object(&mut self, object: CSIStorageCapacity) -> Option<PublishedCapacity> {
-        let known = PublishedCapacity {
+        let record = PublishedCapacity {
             name: object.name_any(),
-            version: object.resource_version(),
-            bytes: [&object.capacity, &object.maximum_volume_size]
-                .map(|it| quantity_to_bytes(it.as_ref()?)),
-            has_owner: self.owner.is_none_or(|owner| object.owner_references() == [owner.clone()]),
+            resource_version: object.resource_version(),
+            sizes: [
+                object.capacity.as_ref().and_then(quantity_to_bytes),
+                object.maximum_volume_size.as_ref().and_then(quantity_to_bytes),
+            ],
+            has_correct_owner: self
+                .owner
+                .is_none_or(|owner| object.owner_references() == [owner.clone()]),
         };
-        let labels = object.node_topology.and_then(|it| it.match_labels).into_iter().flatten();
-        self.known.insert((object.storage_class_name, labels.collect()), known)
+        let labels = object.node_topology.and_then(|selector| selector.match_labels);
+        let key = CapacityKey {
+            storage_class_name: object.storage_class_name,
+            topology_labels: labels.unwrap_or_default().into_iter().collect(),
+        };
+        self.objects.insert(key, record)
     }
 }

@@ -46,24 +46,25 @@ impl PvcReconciler {
             client, driver_client, driver, config, events, driver_watch, ..
         } = &self.context;
         driver_watch.check_ready()?;
-        let mut call = request.to_create_volume_request(driver, config)?;
-        let secrets = secrets::read_secret(client, request.secrets.provisioner.as_ref()).await;
-        call.secrets = secrets
+        let mut csi_request = request.to_create_volume_request(driver, config)?;
+        csi_request.secrets = secrets::read_secret(client, request.secrets.provisioner.as_ref())
+            .await
             .inspect_err(|error| call_tracking::record_secret_failure("CreateVolume", error))?;
-        let id = request.pvc_id();
-        let is_retry = self.unfinished.contains(&id);
-        self.bypass_cache(&id);
+        let pvc_id = request.pvc_id();
+        let is_retry = self.unfinished.contains(&pvc_id);
+        self.bypass_cache(&pvc_id);
         self.protection.begin_request(request).await?;
-        let place = driver.local_node().map(|node| format!(" on node {}", node.name));
-        let note = format!("Creating a volume{}", place.unwrap_or_default());
-        events.emit_normal(request.claim.clone(), "Provisioning", &note);
+
+        let message = format!("Creating a volume{}", self.on_node_suffix());
+        events.emit_normal(request.pvc_ref.clone(), "Provisioning", &message);
         call_tracking::set_call_copies_data(request.source.is_some());
-        match driver_client.call(driver_client.controller().create_volume(call)).await {
+        match driver_client.call(driver_client.controller().create_volume(csi_request)).await {
             Ok(response) => {
                 Box::pin(self.save_as_pv(request, response.volume.unwrap_or_default())).await
             }
             Err(error) => {
-                Box::pin(self.handle_create_error(request, error, is_retry)).await.map(|()| false)
+                Box::pin(self.handle_create_error(request, error, is_retry)).await?;
+                Ok(false)
             }
         }
     }
@@ -78,75 +79,91 @@ impl PvcReconciler {
         error: ReconcileError,
         is_retry: bool,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, config, events, capacity_changes, .. } =
-            &self.context;
-        let (id, node) =
-            (request.pvc_id(), request.node.as_deref().filter(|_| driver.has_topology()));
-        let outcome = CreateErrorOutcome::from_code(
-            error.grpc_code().unwrap_or(Code::Unknown),
-            node.is_some(),
-        );
+        let ControllerContext { client, driver, config, capacity_changes, .. } = &self.context;
+        let pvc_id = request.pvc_id();
+        let selected_node =
+            if driver.has_topology() { request.selected_node.as_deref() } else { None };
+        let code = error.grpc_code().unwrap_or(Code::Unknown);
+        let outcome = CreateErrorOutcome::from_code(code, selected_node.is_some());
         if outcome == CreateErrorOutcome::Unknown {
             return Err(format!("{error} (retrying)").into());
         }
         // Many drivers return a final error although an earlier call has created the volume.
         if is_retry
-            && request.earlier.is_empty()
-            && self.unfinished.pvc_state(&id) >= PvcState::Deleted
+            && request.earlier_calls.is_empty()
+            && matches!(self.unfinished.pvc_state(&pvc_id), PvcState::Deleted | PvcState::Bound)
         {
             let reason =
                 format!("its PVC no longer needs it, and CreateVolume now returns {error}");
             return self.report_leak(request, None, &reason).await;
         }
         self.protection.abandon_request(request).await?;
-        if outcome == CreateErrorOutcome::NoSpace {
+        let is_out_of_space = outcome == CreateErrorOutcome::NoSpace;
+        if is_out_of_space {
             capacity_changes.add(CapacityChange::StorageClass(request.class.name_any()));
         }
-        // The driver was asked first, because some can copy from other nodes.
-        let is_elsewhere = error
-            .grpc_code()
-            .is_some_and(|it| may_mean_source_on_other_node(it, driver.local_node().is_some()));
-        let source_node = match request
-            .source
-            .as_ref()
-            .filter(|_| is_elsewhere && driver.has_topology())
-        {
-            Some(source) => {
-                source_node::find_usable_source_node(&self.context, source, &request.class, node)
+
+        // The source's node is looked up only after the call has failed, because some drivers can
+        // copy from other nodes.
+        let source_node = match &request.source {
+            Some(source)
+                if driver.has_topology()
+                    && may_mean_source_on_other_node(code, driver.local_node().is_some()) =>
+            {
+                let class = &request.class;
+                source_node::find_usable_source_node(&self.context, source, class, selected_node)
                     .await
             }
-            None => Ok(None),
+            _ => Ok(None),
         };
-        // The scheduler cannot help a driver that copies only on the node of the source. One that was
-        // written for external-provisioner may copy anywhere.
-        let mut can_leave = config.node_deployment;
+        // Rescheduling cannot help a driver that copies only on the source's node. A driver that
+        // was written for external-provisioner's `--node-deployment` may copy on any node.
+        let mut may_reschedule = config.node_deployment;
         let reason = match source_node {
-            Ok(None) if outcome != CreateErrorOutcome::NoSpace => return Err(error),
+            Ok(None) if !is_out_of_space => return Err(error),
             Ok(None) => {
-                can_leave = true;
+                may_reschedule = true;
                 error.to_string()
             }
-            Ok(Some(source_node)) if node == Some(&source_node) => {
+            Ok(Some(source_node)) if selected_node == Some(&source_node) => {
                 format!("{error} (on node {source_node}, which has the source)")
             }
             Ok(Some(source_node)) => {
-                selected_node::change_selected_node(client, &id, node, Some(&source_node)).await?;
-                let note = format!(
-                    "The source is on node {source_node}, so the volume and its pods have to be there"
-                );
-                events.emit_normal(request.claim.clone(), "SourceNodeSelected", &note);
-                return Ok(());
+                return self.move_pvc_to_source_node(request, selected_node, &source_node).await;
             }
-            Err(why @ ReconcileError::Forbidden(_)) => {
-                can_leave = true;
-                format!("{error} (cannot find the node of the source: {why})")
+            Err(lookup_error @ ReconcileError::Forbidden(_)) => {
+                may_reschedule = true;
+                format!("{error} (cannot find the node of the source: {lookup_error})")
             }
-            Err(why) => format!("{error} (cannot use the node of the source: {why})"),
+            Err(lookup_error) => {
+                format!("{error} (cannot use the node of the source: {lookup_error})")
+            }
         };
-        match node.filter(|_| can_leave && outcome == CreateErrorOutcome::NoSpace) {
-            Some(node) => Err(selected_node::reschedule_pvc(client, &id, node, reason).await),
-            None => Err(reason.into()),
+        if may_reschedule
+            && is_out_of_space
+            && let Some(node) = selected_node
+        {
+            return Err(selected_node::reschedule_pvc(client, &pvc_id, node, reason).await);
         }
+        Err(reason.into())
+    }
+
+    /// Selects the node that has the source of a clone or restore for the PVC, and tells the user.
+    async fn move_pvc_to_source_node(
+        &self,
+        request: &ProvisioningRequest,
+        current_node: Option<&str>,
+        source_node: &str,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, events, .. } = &self.context;
+        let pvc_id = request.pvc_id();
+        selected_node::change_selected_node(client, &pvc_id, current_node, Some(source_node))
+            .await?;
+        let message = format!(
+            "The source is on node {source_node}, so the volume and its pods have to be there"
+        );
+        events.emit_normal(request.pvc_ref.clone(), "SourceNodeSelected", &message);
+        Ok(())
     }
 
     /// Creates the PV for a volume that the driver has returned, and ends the request. Kubernetes
@@ -157,67 +174,64 @@ impl PvcReconciler {
     pub(super) async fn save_as_pv(
         &self,
         request: &Arc<ProvisioningRequest>,
-        created: Volume,
+        volume: Volume,
     ) -> Result<bool, ReconcileError> {
         let ControllerContext { client, driver, events, capacity_changes, .. } = &self.context;
-        let (name, id) = (&request.name, created.volume_id.clone());
+        let pv_name = &request.name;
+        let volume_id = volume.volume_id.clone();
+        let pvc_id = request.pvc_id();
+        let pvc_state = self.unfinished.pvc_state(&pvc_id);
         // An operator may have bound the PVC to this volume during the call.
-        let claim = request.pvc_id();
-        let state = self.unfinished.pvc_state(&claim);
-        if state == PvcState::Bound {
-            return self.finish_with_existing_pv(request, id).await.map(|()| false);
+        if pvc_state == PvcState::Bound {
+            self.finish_with_existing_pv(request, volume_id).await?;
+            return Ok(false);
         }
-        // The new PV would delete the volume. A node never knows whether its watch has shown all PVs.
-        if state == PvcState::Deleted
+        // A new PV for a deleted PVC would delete the volume, although another PV may need it. A
+        // node lists the PVs here, because it never knows whether its watch has shown all PVs.
+        if pvc_state == PvcState::Deleted
             && driver.local_node().is_some()
-            && let Some(other) =
-                pv_references::list_pvs_of_volume(&self.context, &id).await?.first()
+            && let Some(other_pv) =
+                pv_references::list_pvs_of_volume(&self.context, &volume_id).await?.first()
         {
-            let reason = format!("its PVC was deleted, and PV {} refers to it", other.name_any());
-            return self.report_leak(request, Some(&id), &reason).await.map(|()| false);
+            let reason =
+                format!("its PVC was deleted, and PV {} refers to it", other_pv.name_any());
+            self.report_leak(request, Some(&volume_id), &reason).await?;
+            return Ok(false);
         }
-        let volume = match self.build_pv(request, created.clone()) {
-            Ok(volume) => volume,
-            Err(reason) if id.is_empty() || self.read_pv(name).await?.is_some() => {
-                return Err(reason.into());
-            }
+        let pv = match self.build_pv(request, volume.clone()) {
+            Ok(pv) => pv,
             Err(reason) => {
-                self.delete_unused_volume(request, id)
-                    .await
-                    .map_err(|it| format!("{reason} (cannot delete it: {it})"))?;
+                if !volume_id.is_empty() && self.read_pv(pv_name).await?.is_none() {
+                    self.delete_unused_volume(request, volume_id)
+                        .await
+                        .map_err(|error| format!("{reason} (cannot delete it: {error})"))?;
+                }
                 return Err(reason.into());
             }
         };
-        capacity_changes.add(CapacityChange::from_pv(&volume));
-        let created = Some(Arc::new(created));
-        let may_have_pv = Arc::new(ProvisioningRequest {
+        capacity_changes.add(CapacityChange::from_pv(&pv));
+
+        // A pod may use the volume as soon as the PV exists, so that is recorded before the write.
+        let request_with_pv = Arc::new(ProvisioningRequest {
             never_had_pv: false,
-            created,
+            created_volume: Some(Arc::new(volume)),
             ..ProvisioningRequest::clone(request)
         });
-        self.unfinished.save(may_have_pv).await?;
-        match Api::<PersistentVolume>::all(client.clone()).create_without_parsing(volume).await {
+        self.unfinished.save(request_with_pv).await?;
+        match Api::<PersistentVolume>::all(client.clone()).create_without_parsing(pv).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
-                // This attempt has written no PV after all.
+                // This attempt has written no PV after all, so the earlier record is restored.
                 self.unfinished.save(Arc::clone(request)).await?;
-                return self.finish_with_existing_pv(request, id).await.map(|()| false);
+                self.finish_with_existing_pv(request, volume_id).await?;
+                return Ok(false);
             }
-            Err(error) => {
-                return Err(match ReconcileError::from_write_error(error) {
-                    ReconcileError::ApiServerUnavailable(error) => {
-                        ReconcileError::ApiServerUnavailable(format!(
-                            "cannot create the PV: {error}"
-                        ))
-                    }
-                    error => format!("cannot create the PV: {error}").into(),
-                });
-            }
+            Err(error) => return Err(pv_creation_error(error)),
         }
         self.protection.finish_request(request).await?;
-        tracing::info!(volume = name, claim = %claim.key, "volume created");
-        let note = format!("Successfully provisioned volume {name}");
-        events.emit_normal(request.claim.clone(), "ProvisioningSucceeded", &note);
+        tracing::info!(volume = pv_name, claim = %pvc_id.key, "volume created");
+        let message = format!("Successfully provisioned volume {pv_name}");
+        events.emit_normal(request.pvc_ref.clone(), "ProvisioningSucceeded", &message);
         Ok(true)
     }
 
@@ -228,16 +242,18 @@ impl PvcReconciler {
     fn build_pv(
         &self,
         request: &ProvisioningRequest,
-        created: Volume,
+        volume: Volume,
     ) -> Result<Box<PersistentVolume>, String> {
         let ControllerContext { driver, config, .. } = &self.context;
-        check_created_volume(request, &created)?;
-        let mut volume = request.to_pv(driver, config, created);
-        if let Some(kind) = driver.in_tree_plugin_named(&request.class.provisioner) {
-            volume = kind.pv_from_csi(volume)?;
+        check_created_volume(request, &volume)?;
+        let mut pv = request.to_pv(driver, config, volume);
+        if let Some(plugin) = driver.in_tree_plugin_named(&request.class.provisioner) {
+            pv = plugin.pv_from_csi(pv)?;
         }
-        volume.metadata.finalizers.take_if(|_| !config.features.pv_finalizer);
-        Ok(Box::new(volume))
+        if !config.features.pv_finalizer {
+            pv.metadata.finalizers = None;
+        }
+        Ok(Box::new(pv))
     }
 
     /// Ends a request whose PVC already has a PV.
@@ -247,30 +263,32 @@ impl PvcReconciler {
     async fn finish_with_existing_pv(
         &self,
         request: &ProvisioningRequest,
-        id: String,
+        volume_id: String,
     ) -> Result<(), ReconcileError> {
-        let Some(saved) = self.read_pv(&request.name).await? else {
+        let driver = &self.context.driver;
+        let Some(pv) = self.read_pv(&request.name).await? else {
             if self.unfinished.pvc_state(&request.pvc_id()) != PvcState::Bound {
                 return Err(ReconcileError::Conflict);
             }
-            return self.report_leak(request, Some(&id), "its PVC was bound to another PV").await;
+            let reason = "its PVC was bound to another PV";
+            return self.report_leak(request, Some(&volume_id), reason).await;
         };
-        if self.context.driver.owner_of_pv(&saved) != ObjectOwner::OtherNode {
-            if !pv_references::pv_refers_to_volume(&self.context.driver, &saved, &id) {
-                return self
-                    .report_leak(request, Some(&id), "its PV refers to another volume")
-                    .await;
+        if driver.owner_of_pv(&pv) != ObjectOwner::OtherNode {
+            if !pv_references::pv_refers_to_volume(driver, &pv, &volume_id) {
+                let reason = "its PV refers to another volume";
+                return self.report_leak(request, Some(&volume_id), reason).await;
             }
             return self.protection.finish_request(request).await;
         }
-        let claim = saved.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-        // With the same ID, it could be the same volume.
-        if csi_conversion::csi_source(&saved)?.volume_handle != id
-            && claim.is_some_and(|claim| claim.uid == request.claim.uid)
-        {
-            return self.delete_unused_volume(request, id).await;
+        // If the other node's PV has the same volume ID, both nodes may mean the same volume.
+        let has_other_volume = csi_conversion::csi_source(&pv)?.volume_handle != volume_id;
+        let claim_ref = pv.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        let is_for_same_pvc =
+            claim_ref.is_some_and(|claim_ref| claim_ref.uid == request.pvc_ref.uid);
+        if has_other_volume && is_for_same_pvc {
+            return self.delete_unused_volume(request, volume_id).await;
         }
-        self.report_leak(request, Some(&id), "its PV belongs to another node").await
+        self.report_leak(request, Some(&volume_id), "its PV belongs to another node").await
     }
 
     /// Ends a request with a warning that its volume may exist. The operator then decides whether
@@ -281,16 +299,14 @@ impl PvcReconciler {
         volume_id: Option<&str>,
         reason: &str,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { driver, events, .. } = &self.context;
-        let id = volume_id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
-        let node =
-            driver.local_node().map(|node| format!(" on node {}", node.name)).unwrap_or_default();
-        let text = format!(
-            "volume {}{id} may exist{node}, but {reason}; if no PV refers to the volume and nobody \
-             needs its data, delete it in the storage system",
+        let with_id = volume_id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
+        let on_node = self.on_node_suffix();
+        let message = format!(
+            "volume {}{with_id} may exist{on_node}, but {reason}; if no PV refers to the volume \
+             and nobody needs its data, delete it in the storage system",
             request.name
         );
-        events.report_leak(request.claim.clone(), &text);
+        self.context.events.report_leak(request.pvc_ref.clone(), &message);
         self.protection.finish_request(request).await
     }
 
@@ -304,31 +320,47 @@ impl PvcReconciler {
         volume_id: String,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver_client, .. } = &self.context;
-        if !request.never_had_pv
-            || !pv_references::list_pvs_of_volume(&self.context, &volume_id).await?.is_empty()
-        {
+        let is_certainly_unused = request.never_had_pv
+            && pv_references::list_pvs_of_volume(&self.context, &volume_id).await?.is_empty();
+        if !is_certainly_unused {
             return self.report_leak(request, Some(&volume_id), "its PVC cannot use it").await;
         }
         let secrets = secrets::read_secret(client, request.secrets.provisioner.as_ref()).await?;
-        driver_client
-            .call(
-                driver_client
-                    .controller()
-                    .delete_volume(DeleteVolumeRequest { volume_id, secrets }),
-            )
-            .await?;
+        let csi_request = DeleteVolumeRequest { volume_id, secrets };
+        driver_client.call(driver_client.controller().delete_volume(csi_request)).await?;
         tracing::info!(volume = request.name, "unused volume deleted");
         self.protection.abandon_request(request).await
+    }
+
+    /// Returns the text " on node NAME" for messages, or an empty string if this process manages
+    /// the whole cluster.
+    fn on_node_suffix(&self) -> String {
+        match self.context.driver.local_node() {
+            Some(node) => format!(" on node {}", node.name),
+            None => String::new(),
+        }
+    }
+}
+
+/// Converts the API server's error for a new PV into the error for the user. An outage of the API
+/// server stays a transient error.
+fn pv_creation_error(error: kube::Error) -> ReconcileError {
+    match ReconcileError::from_write_error(error) {
+        ReconcileError::ApiServerUnavailable(error) => {
+            ReconcileError::ApiServerUnavailable(format!("cannot create the PV: {error}"))
+        }
+        error => format!("cannot create the PV: {error}").into(),
     }
 }
 
 /// Checks that a new volume is large enough for its PVC, and that a clone or restore is not empty.
-fn check_created_volume(request: &ProvisioningRequest, created: &Volume) -> Result<(), String> {
-    let (size, wanted) = (created.capacity_bytes, requested_bytes(&request.spec)?);
-    if size != 0 && size < wanted {
-        return Err(format!("the volume has {size} bytes instead of {wanted}"));
+fn check_created_volume(request: &ProvisioningRequest, volume: &Volume) -> Result<(), String> {
+    let size = volume.capacity_bytes;
+    let requested_size = requested_bytes(&request.spec)?;
+    if size != 0 && size < requested_size {
+        return Err(format!("the volume has {size} bytes instead of {requested_size}"));
     }
-    if request.source.is_some() && created.content_source.is_none() {
+    if request.source.is_some() && volume.content_source.is_none() {
         return Err(
             "the driver has created an empty volume instead of a clone or restore".to_owned()
         );
@@ -340,11 +372,11 @@ fn check_created_volume(request: &ProvisioningRequest, created: &Volume) -> Resu
 /// another node.
 ///
 /// Moving the PVC also ties its pod to the source's node, so a transient error is not enough.
-fn may_mean_source_on_other_node(code: Code, is_on_node: bool) -> bool {
+fn may_mean_source_on_other_node(code: Code, runs_on_node: bool) -> bool {
     match code {
         Code::NotFound | Code::InvalidArgument => true,
-        // For a driver that manages all nodes, the selected one may just be full.
-        Code::ResourceExhausted => is_on_node,
+        // If the driver manages all nodes, the selected node may simply be full.
+        Code::ResourceExhausted => runs_on_node,
         _ => false,
     }
 }
@@ -377,7 +409,6 @@ impl CreateErrorOutcome {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     /// The codes and their expected outcomes come from a test in external-provisioner.

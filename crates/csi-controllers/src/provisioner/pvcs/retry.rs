@@ -20,7 +20,6 @@ use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
 use crate::provisioner::create_request::ProvisioningRequest;
 use crate::provisioner::unfinished_volumes::PvcState;
 use crate::runtime::call_tracking;
-use crate::runtime::context::ControllerContext;
 use crate::runtime::queue::RetryState;
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::secrets;
@@ -37,87 +36,109 @@ impl PvcReconciler {
         mut request: ProvisioningRequest,
         attempts: &mut RetryState,
     ) -> Result<bool, ReconcileError> {
-        let ControllerContext { client, driver, .. } = &self.context;
-        let class = self.classes.get(&request.class.name_any()).await.ok();
-        let claim = self
-            .read_pvc_and_update_state(&request)
-            .await?
-            .filter(|claim| needs_volume(claim, driver));
-        if claim.is_none() || class.is_none() {
+        let driver = &self.context.driver;
+        let current_class = self.classes.get(&request.class.name_any()).await.ok();
+        let pending_pvc =
+            self.read_pvc_and_update_state(&request).await?.filter(|pvc| needs_volume(pvc, driver));
+        if pending_pvc.is_none() || current_class.is_none() {
             call_tracking::ignore_call_failures();
         }
-        let state = self.unfinished.pvc_state(&request.pvc_id());
-        let node = claim
+        let pvc_state = self.unfinished.pvc_state(&request.pvc_id());
+        let current_node = pending_pvc
             .as_ref()
-            .and_then(|claim| claim.annotations().get(SELECTED_NODE_ANNOTATION).cloned());
-        let node = node.or_else(|| request.node.clone());
-        // A new step does not wait for the backoff of the last step.
-        let step = if state == PvcState::Bound { "finish" } else { "create" };
-        attempts
-            .begin_step(step, &(class.as_ref().unwrap_or(&request.class).uid(), node.as_ref()))?;
-        let owner = self.read_pv(&request.name).await?.map(|volume| driver.owner_of_pv(&volume));
-        match decide_retry(state, owner, !request.never_had_pv) {
+            .and_then(|pvc| pvc.annotations().get(SELECTED_NODE_ANNOTATION))
+            .or(request.selected_node.as_ref())
+            .cloned();
+        // A bound PVC gets another step name, so that it does not wait for the backoff of "create".
+        let step = if pvc_state == PvcState::Bound { "finish" } else { "create" };
+        let class_uid = current_class.as_ref().unwrap_or(&request.class).uid();
+        attempts.begin_step(step, &(class_uid, current_node.as_ref()))?;
+
+        let pv_owner = self.read_pv(&request.name).await?.map(|pv| driver.owner_of_pv(&pv));
+        match decide_retry(pvc_state, pv_owner, !request.never_had_pv) {
             RetryDecision::Retry => {}
             RetryDecision::Finish => {
-                return self.protection.finish_request(&request).await.map(|()| false);
+                self.protection.finish_request(&request).await?;
+                return Ok(false);
             }
             RetryDecision::ReportLeak(reason) => {
-                return self.report_leak(&request, None, reason).await.map(|()| false);
+                self.report_leak(&request, None, reason).await?;
+                return Ok(false);
             }
         }
-        // Only the PV is missing, and a driver that is not idempotent would create another volume.
-        if let Some(created) = request.created.take()
-            && claim.is_some()
+        // If only the PV is missing, CreateVolume is not repeated, because a driver that is not
+        // idempotent would create another volume.
+        let created_volume = request.created_volume.take();
+        if let Some(volume) = created_volume
+            && pending_pvc.is_some()
         {
-            return Box::pin(self.save_as_pv(&Arc::new(request), Arc::unwrap_or_clone(created)))
-                .await;
+            let volume = Arc::unwrap_or_clone(volume);
+            return Box::pin(self.save_as_pv(&Arc::new(request), volume)).await;
         }
-        // A namespace that is being deleted has lost PVC and secret, and waits for the source.
-        if request.source.as_ref().is_some_and(|it| it.is_here)
-            && let Err(error @ ReconcileError::Failed(_)) =
-                secrets::read_secret(client, request.secrets.provisioner.as_ref()).await
-            && let Err(ReconcileError::ObjectDeleted) =
-                request.pvc_id().read_object::<PersistentVolumeClaim>(client).await
+        // A namespace that is being deleted loses the PVC and the Secret, and then waits for the
+        // source. The source's finalizer must not block the deletion of the namespace.
+        if request.source.as_ref().is_some_and(|source| source.is_managed_here)
+            && let Some(secret_error) = self.secret_error_of_deleted_pvc(&request).await
         {
-            return self.protection.unprotect_source(request).await.and(Err(error));
+            self.protection.unprotect_source(request).await?;
+            return Err(secret_error);
         }
-        // The old class may name a pool that will never respond, and the old node may be dead.
-        if let Some(class) =
-            class.filter(|it| it.uid() != request.class.uid() || node != request.node)
-            && let Some(claim) = claim
-            && matches!(next_step(&claim, &class), ProvisioningStep::Create)
+        // The retry uses the current StorageClass and node, because the old StorageClass may name a
+        // pool that will never respond, and the old node may be dead.
+        if let Some(class) = current_class
+            && (class.uid() != request.class.uid() || current_node != request.selected_node)
+            && let Some(pvc) = pending_pvc
+            && matches!(next_step(&pvc, &class), ProvisioningStep::Create)
         {
-            let (new, mut earlier) = (
-                self.build_request(Box::new(claim), class, attempts).await?,
-                take(&mut request.earlier),
-            );
-            tracing::info!(
-                volume = request.name,
-                earlier_node = request.node,
-                "retrying CreateVolume with another node or StorageClass; the outcome of the earlier call is unknown"
-            );
-            let never_had_pv = request.never_had_pv;
-            earlier.truncate(MAX_EARLIER_CALLS - 1);
-            earlier.push(request);
-            request = ProvisioningRequest { never_had_pv, earlier, ..new };
+            let new_request = self.build_request(Box::new(pvc), class, attempts).await?;
+            request = supersede_request(request, new_request);
         }
+        self.create_or_repeat_earlier_call(request, pvc_state).await
+    }
+
+    /// Calls CreateVolume. If the driver rejects the call, the previous call for the same PVC
+    /// becomes the unfinished request again, and after ALREADY_EXISTS it is repeated at once.
+    ///
+    /// Returns whether a new PV was created.
+    async fn create_or_repeat_earlier_call(
+        &self,
+        mut request: ProvisioningRequest,
+        pvc_state: PvcState,
+    ) -> Result<bool, ReconcileError> {
         loop {
             let result = self.create_volume(&Arc::new(request.clone())).await;
-            let is_refused = result.is_err() && !self.unfinished.contains(&request.pvc_id());
-            let Some(before) = request.earlier.pop().filter(|_| is_refused) else { return result };
-            // The refusal says nothing about the call before, which may have left a volume.
+            let was_rejected = result.is_err() && !self.unfinished.contains(&request.pvc_id());
+            if !was_rejected {
+                return result;
+            }
+            let Some(previous_call) = request.earlier_calls.pop() else { return result };
+            // The rejection says nothing about the previous call, which may have left a volume.
             request = ProvisioningRequest {
-                earlier: request.earlier,
+                earlier_calls: request.earlier_calls,
                 never_had_pv: request.never_had_pv,
-                ..before
+                ..previous_call
             };
             self.protection.begin_request(&Arc::new(request.clone())).await?;
-            self.unfinished.record_pvc_state(&request.pvc_id(), state);
-            // It has worked after all, and only the same call gets its volume.
+            self.unfinished.record_pvc_state(&request.pvc_id(), pvc_state);
+            // ALREADY_EXISTS shows that an earlier call has succeeded after all. Only the same call
+            // returns that volume.
             if !matches!(result, Err(ReconcileError::Driver(Code::AlreadyExists, _))) {
                 return result;
             }
         }
+    }
+
+    /// Returns the error from reading a request's Secret, if the Secret is missing or invalid and
+    /// the PVC is deleted.
+    async fn secret_error_of_deleted_pvc(
+        &self,
+        request: &ProvisioningRequest,
+    ) -> Option<ReconcileError> {
+        let client = &self.context.client;
+        let secret = secrets::read_secret(client, request.secrets.provisioner.as_ref()).await;
+        let Err(secret_error @ ReconcileError::Failed(_)) = secret else { return None };
+        let pvc = request.pvc_id().read_object::<PersistentVolumeClaim>(client).await;
+        matches!(pvc, Err(ReconcileError::ObjectDeleted)).then_some(secret_error)
     }
 
     /// Reads the PVC of a request, and updates its recorded [`PvcState`].
@@ -127,27 +148,47 @@ impl PvcReconciler {
         &self,
         request: &ProvisioningRequest,
     ) -> Result<Option<PersistentVolumeClaim>, ReconcileError> {
-        let id = &request.pvc_id();
-        let (read, state) =
-            (id.read_object(&self.context.client).await, self.unfinished.pvc_state(id));
-        match read {
-            Ok(claim) => {
-                self.unfinished.record_pvc_state(id, PvcState::from_pvc(&claim, false));
-                Ok(Some(claim))
+        let pvc_id = &request.pvc_id();
+        let read_result = pvc_id.read_object(&self.context.client).await;
+        let recorded_state = self.unfinished.pvc_state(pvc_id);
+        match read_result {
+            Ok(pvc) => {
+                self.unfinished.record_pvc_state(pvc_id, PvcState::from_pvc(&pvc, false));
+                Ok(Some(pvc))
             }
             Err(ReconcileError::ObjectDeleted) => {
-                // Only this node writes the PV of a local volume.
+                // Only this node writes the PV of a local volume, so its record is proof.
                 let never_had_pv =
                     self.context.driver.local_node().is_some() && request.never_had_pv;
-                if state == PvcState::Pending || never_had_pv {
-                    self.unfinished.record_pvc_state(id, PvcState::Deleted);
+                if recorded_state == PvcState::Pending || never_had_pv {
+                    self.unfinished.record_pvc_state(pvc_id, PvcState::Deleted);
                 }
                 Ok(None)
             }
-            Err(_) if state == PvcState::Deleted => Ok(None),
+            Err(_) if recorded_state == PvcState::Deleted => Ok(None),
             Err(error) => Err(error),
         }
     }
+}
+
+/// Replaces an unfinished request with a request for another node or StorageClass.
+///
+/// The returned request remembers the old request as an earlier call.
+fn supersede_request(
+    mut old_request: ProvisioningRequest,
+    new_request: ProvisioningRequest,
+) -> ProvisioningRequest {
+    let mut earlier_calls = take(&mut old_request.earlier_calls);
+    tracing::info!(
+        volume = old_request.name,
+        earlier_node = old_request.selected_node,
+        "retrying CreateVolume with another node or StorageClass; the outcome of the earlier call \
+         is unknown"
+    );
+    let never_had_pv = old_request.never_had_pv;
+    earlier_calls.truncate(MAX_EARLIER_CALLS - 1);
+    earlier_calls.push(old_request);
+    ProvisioningRequest { never_had_pv, earlier_calls, ..new_request }
 }
 
 /// The action to take for a CreateVolume call whose outcome is unknown.
@@ -163,8 +204,12 @@ enum RetryDecision {
 /// Decides whether an unfinished CreateVolume call can safely be retried.
 ///
 /// `pv_owner` is the owner of the PV that has the volume's name, or None if there is no such PV.
-fn decide_retry(claim: PvcState, pv: Option<ObjectOwner>, may_have_had_pv: bool) -> RetryDecision {
-    match (pv, claim) {
+fn decide_retry(
+    pvc_state: PvcState,
+    pv_owner: Option<ObjectOwner>,
+    may_have_had_pv: bool,
+) -> RetryDecision {
+    match (pv_owner, pvc_state) {
         (Some(ObjectOwner::OtherNode), _) if may_have_had_pv => {
             RetryDecision::ReportLeak("its PV belongs to another node")
         }

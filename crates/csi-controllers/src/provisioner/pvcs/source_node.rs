@@ -34,32 +34,47 @@ pub(super) async fn find_usable_source_node(
     context: &ControllerContext,
     source: &ResolvedSource,
     class: &StorageClass,
-    selected: Option<&str>,
+    current_node: Option<&str>,
 ) -> Result<Option<String>, ReconcileError> {
-    if let Some(node) = context.driver.local_node().filter(|_| source.is_here) {
-        return Ok(Some(node.name.clone()));
+    if source.is_managed_here
+        && let Some(local_node) = context.driver.local_node()
+    {
+        return Ok(Some(local_node.name.clone()));
     }
-    let Some(node) = node_of_source(context, source).await? else { return Ok(None) };
+    let Some(node_name) = node_of_source(context, source).await? else { return Ok(None) };
     if let Some(problem) =
-        selected_node::why_node_is_unusable(context, &node, Duration::MAX).await?
+        selected_node::why_node_is_unusable(context, &node_name, Duration::MAX).await?
     {
         return Err(problem.into());
     }
-    if selected != Some(&node) {
-        let found = Api::<Node>::all(context.client.clone()).get_opt(&node).await?;
-        let found = found.ok_or_else(|| format!("node {node} does not exist"))?;
-        let labels = Topology { segments: found.labels().clone().into_iter().collect() };
-        check_allowed_topologies(class, &labels)
-            .map_err(|_| format!("the StorageClass does not allow node {node}"))?;
-        if found.spec.is_some_and(|spec| spec.unschedulable == Some(true)) {
-            return Err(format!("node {node} is cordoned").into());
-        }
-        let mut conditions = found.status.and_then(|it| it.conditions).into_iter().flatten();
-        if conditions.any(|it| it.type_ == "Ready" && it.status != "True") {
-            return Err(format!("node {node} is not ready").into());
-        }
+    if current_node != Some(&node_name) {
+        check_node_accepts_pvc(context, &node_name, class).await?;
     }
-    Ok(Some(node))
+    Ok(Some(node_name))
+}
+
+/// Checks that a PVC may move to a node: the StorageClass allows the node, and the node is neither
+/// cordoned nor unready.
+async fn check_node_accepts_pvc(
+    context: &ControllerContext,
+    node_name: &str,
+    class: &StorageClass,
+) -> Result<(), ReconcileError> {
+    let Some(node) = Api::<Node>::all(context.client.clone()).get_opt(node_name).await? else {
+        return Err(format!("node {node_name} does not exist").into());
+    };
+    let node_labels = Topology { segments: node.labels().clone().into_iter().collect() };
+    if check_allowed_topologies(class, &node_labels).is_err() {
+        return Err(format!("the StorageClass does not allow node {node_name}").into());
+    }
+    if node.spec.is_some_and(|spec| spec.unschedulable == Some(true)) {
+        return Err(format!("node {node_name} is cordoned").into());
+    }
+    let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+    if conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status != "True") {
+        return Err(format!("node {node_name} is not ready").into());
+    }
+    Ok(())
 }
 
 /// Returns the node that stores a source volume or snapshot, or None if no single node is known.
@@ -71,40 +86,52 @@ async fn node_of_source(
     source: &ResolvedSource,
 ) -> Result<Option<String>, ReconcileError> {
     let client = &context.client;
-    let (claim, handle) = match source.kind {
-        SourceKind::Pvc => (Some(source.key.name.clone()), None),
+    let mut snapshotted_handle = None;
+    let pvc_name = match source.kind {
+        SourceKind::Pvc => source.key.name.clone(),
         SourceKind::Snapshot => {
             let snapshot = source.id().read_object::<VolumeSnapshot>(client).await?;
-            let content = read_snapshot_content(client, &snapshot).await?;
-            if let Some(node) = content.as_ref().and_then(|it| it.labels().get(MANAGED_BY_LABEL)) {
-                return Ok(Some(node.clone()));
+            if let Some(content) = read_snapshot_content(client, &snapshot).await? {
+                if let Some(node_name) = content.labels().get(MANAGED_BY_LABEL) {
+                    return Ok(Some(node_name.clone()));
+                }
+                snapshotted_handle = content.spec.source.volume_handle;
             }
-            let claim = snapshot.spec["source"]["persistentVolumeClaimName"].as_str();
-            (claim.map(str::to_owned), content.and_then(|it| it.spec.source.volume_handle))
+            let pvc_name = snapshot.spec["source"]["persistentVolumeClaimName"].as_str();
+            let Some(pvc_name) = pvc_name else { return Ok(None) };
+            pvc_name.to_owned()
         }
     };
-    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.key.namespace);
-    let Some(claim) = claim else { return Ok(None) };
-    let Some(claim) = claims.get_opt(&claim).await? else { return Ok(None) };
-    // The PVC may have another volume than the snapshot was made of.
-    let is_same = |it: &PersistentVolume| {
-        handle.is_none() || csi_source(it).ok().map(|csi| csi.volume_handle.clone()) == handle
+    let pvc_api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.key.namespace);
+    let Some(pvc) = pvc_api.get_opt(&pvc_name).await? else { return Ok(None) };
+    // The PVC may now have another volume than the volume from which the snapshot was taken.
+    let is_source_volume = |pv: &PersistentVolume| match &snapshotted_handle {
+        Some(handle) => csi_source(pv).is_ok_and(|csi| csi.volume_handle == *handle),
+        None => true,
     };
     let Some(labels) =
-        read_bound_pv(client, &claim).await?.filter(is_same).and_then(only_topology_segment)
+        read_bound_pv(client, &pvc).await?.filter(is_source_volume).and_then(only_topology_segment)
     else {
         return Ok(None);
     };
+    node_with_labels(context, &labels).await
+}
 
-    let selector: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let selector = selector.join(",");
+/// Returns the only node that has the given topology labels, if those labels identify a node.
+async fn node_with_labels(
+    context: &ControllerContext,
+    labels: &[(String, String)],
+) -> Result<Option<String>, ReconcileError> {
+    let requirements: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let selector = requirements.join(",");
     let query = ListParams::default().labels(&selector).limit(2);
-    let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone()).list(&query).await?;
-    let is_local = context.driver.local_node().is_some();
+    let nodes = Api::<PartialObjectMeta<Node>>::all(context.client.clone()).list(&query).await?;
+    let runs_on_node = context.driver.local_node().is_some();
     match &*nodes.items {
-        [] if is_local => Err(format!("no node has the labels {selector}").into()),
-        // A zone can have only one node too. Local drivers have the name of the node in a label.
-        [node] if is_local || labels.iter().any(|(_, it)| *it == node.name_any()) => {
+        [] if runs_on_node => Err(format!("no node has the labels {selector}").into()),
+        // A zone can also have only one node. A driver with local volumes is recognized by the
+        // node's name in one of its topology labels.
+        [node] if runs_on_node || labels.iter().any(|(_, value)| *value == node.name_any()) => {
             Ok(Some(node.name_any()))
         }
         _ => Ok(None),
@@ -112,11 +139,16 @@ async fn node_of_source(
 }
 
 /// Returns the node labels that a PV requires, if its node affinity allows exactly one topology.
-fn only_topology_segment(volume: PersistentVolume) -> Option<Vec<(String, String)>> {
-    let [term] = volume.spec?.node_affinity?.required?.node_selector_terms.try_into().ok()?;
-    let labels = term.match_expressions?.into_iter().map(|expression| {
-        let [value] = expression.values?.try_into().ok()?;
-        (expression.operator == "In").then_some((expression.key, value))
-    });
-    labels.collect()
+fn only_topology_segment(pv: PersistentVolume) -> Option<Vec<(String, String)>> {
+    let terms = pv.spec?.node_affinity?.required?.node_selector_terms;
+    let [only_term] = terms.try_into().ok()?;
+    let mut labels = Vec::new();
+    for requirement in only_term.match_expressions? {
+        let [only_value] = requirement.values?.try_into().ok()?;
+        if requirement.operator != "In" {
+            return None;
+        }
+        labels.push((requirement.key, only_value));
+    }
+    Some(labels)
 }
