@@ -56,29 +56,26 @@ use crate::volumes::{csi_conversion, secrets};
 
 /// Starts all parts of the attacher. They run as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let attachments = Arc::new(AttachmentReconciler {
+    let checks_list_volumes = list_volumes_check::is_supported_by(&context.driver);
+    let reconciler = Arc::new(AttachmentReconciler {
         context: context.clone(),
-        findings: Mutex::default(),
+        mismatches: Mutex::default(),
         cache: Mutex::default(),
         node_ids: NodeIdCache::default(),
-        disks: PvDiskIndex::watch(
-            &context.driver,
-            list_volumes_check::is_supported_by(&context.driver),
-            watches,
-        ),
+        disks: PvDiskIndex::watch(&context.driver, checks_list_volumes, watches),
     });
     watches.is_attachment_watch_essential = true;
-    let queue = WorkQueue::start(context, watches, Arc::clone(&attachments));
-    list_volumes_check::start(watches, Arc::clone(&attachments), queue.clone());
+    let queue = WorkQueue::start(context, watches, Arc::clone(&reconciler));
+    list_volumes_check::start(watches, Arc::clone(&reconciler), queue.clone());
     pv_finalizer::start(context, watches);
     watches.attachment_listeners.push(Box::new(move |event| {
         if let Event::Delete(attachment) = event {
-            attachments.report_unless_detached(attachment);
+            reconciler.report_unless_detached(attachment);
             queue.add_or_cancel(ObjectId::from_object(attachment), false);
         }
         let needs_work =
-            |attachment: &_| attachments.next_step(attachment) != AttachmentStep::Nothing;
-        let is_current = attachments.cache.lock().update(event, needs_work);
+            |attachment: &_| reconciler.next_step(attachment) != AttachmentStep::Nothing;
+        let is_current = reconciler.cache.lock().update(event, needs_work);
         if is_current && let Event::Apply(attachment) | Event::InitApply(attachment) = event {
             queue.on_watch_event(attachment, needs_work(attachment));
         }
@@ -90,9 +87,9 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 enum AttachmentStep {
     Nothing,
     Attach,
-    /// A lost volume is attached again, although the call has failed. One last call asks for the publish
-    /// context, which may have changed.
-    Refresh,
+    /// Call ControllerPublishVolume once more to get the publish context, which may have changed.
+    /// This is needed when ListVolumes shows that a failed reattach has worked after all.
+    RefreshPublishContext,
     Detach,
 }
 
@@ -102,23 +99,26 @@ enum AttachmentStep {
 fn next_step(
     attachment: &VolumeAttachment,
     driver: &DriverInfo,
-    finding: Option<AttachmentMismatch>,
+    mismatch: Option<AttachmentMismatch>,
 ) -> AttachmentStep {
     if !driver.owns_attachment(attachment) {
         return AttachmentStep::Nothing;
     }
-    if attachment.metadata.deletion_timestamp.is_none() {
-        return match (is_attached(attachment), finding) {
-            (false, _) | (true, Some(AttachmentMismatch::Lost)) => AttachmentStep::Attach,
-            (true, Some(AttachmentMismatch::Completed)) if has_error(attachment) => {
-                AttachmentStep::Refresh
-            }
-            (true, _) => AttachmentStep::Nothing,
-        };
+    if attachment.metadata.deletion_timestamp.is_some() {
+        // Without our finalizer, the volume was never attached, or is already detached.
+        let has_finalizer = attachment.finalizers().contains(&attacher_finalizer(driver));
+        return if has_finalizer { AttachmentStep::Detach } else { AttachmentStep::Nothing };
     }
-    // Without it, the volume has never been attached, or is detached by now.
-    let is_protected = attachment.finalizers().contains(&attacher_finalizer(driver));
-    if is_protected { AttachmentStep::Detach } else { AttachmentStep::Nothing }
+    if !is_attached(attachment) {
+        return AttachmentStep::Attach;
+    }
+    match mismatch {
+        Some(AttachmentMismatch::Lost) => AttachmentStep::Attach,
+        Some(AttachmentMismatch::Completed) if has_error(attachment) => {
+            AttachmentStep::RefreshPublishContext
+        }
+        Some(AttachmentMismatch::Completed) | None => AttachmentStep::Nothing,
+    }
 }
 
 /// Returns whether the status of a VolumeAttachment says that the volume is attached.
@@ -146,7 +146,7 @@ fn attacher_finalizer(driver: &DriverInfo) -> String {
 struct AttachmentReconciler {
     context: ControllerContext,
     /// The VolumeAttachments that disagreed with ListVolumes at the last comparison.
-    findings: Mutex<HashMap<ObjectId, AttachmentMismatch>>,
+    mismatches: Mutex<HashMap<ObjectId, AttachmentMismatch>>,
     /// The VolumeAttachments from the watch that need work, which save a read in the first attempt.
     cache: Mutex<ObjectCache<VolumeAttachment>>,
     node_ids: NodeIdCache,
@@ -164,17 +164,17 @@ impl Reconciler for AttachmentReconciler {
         let cached = self.cache.lock().take(&id.key);
         let attachment = match cached {
             CacheLookup::NeedsWork(attachment) => attachment,
-            CacheLookup::NeedsNothing if !self.findings.lock().contains_key(id) => return Ok(()),
+            CacheLookup::NeedsNothing if !self.mismatches.lock().contains_key(id) => return Ok(()),
             _ => Box::new(self.attachment_api().get(&id.key.name).await?),
         };
         call_tracking::set_call_node(&attachment.spec.node_name);
-        let finished = match self.next_step(&attachment) {
+        let updated = match self.next_step(&attachment) {
             AttachmentStep::Nothing => attachment,
             AttachmentStep::Attach => {
                 attempts.begin_step("attach", &attachment.metadata.uid)?;
                 self.attach(&attachment).await?
             }
-            AttachmentStep::Refresh => {
+            AttachmentStep::RefreshPublishContext => {
                 attempts.begin_step("attach", &attachment.metadata.uid)?;
                 Box::pin(self.refresh_publish_context(&attachment)).await?
             }
@@ -183,11 +183,11 @@ impl Reconciler for AttachmentReconciler {
                 self.detach(attachment).await?
             }
         };
-        // The response to our write can show a deletion that came during the call.
-        if next_step(&finished, &self.context.driver, None) != AttachmentStep::Detach {
-            self.cache.lock().mark_done(&finished);
+        // The response to our write can show that the object was deleted during the call.
+        if next_step(&updated, &self.context.driver, None) != AttachmentStep::Detach {
+            self.cache.lock().mark_done(&updated);
         }
-        self.findings.lock().remove(id);
+        self.mismatches.lock().remove(id);
         Ok(())
     }
 
@@ -195,23 +195,25 @@ impl Reconciler for AttachmentReconciler {
     /// the events of the pod.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let ControllerContext { config, events, .. } = &self.context;
-        let code = error
-            .grpc_code()
-            .filter(|_| config.features.attachment_error_codes)
-            .map(|code| code as i32);
-        let (message, time) = (error.to_string(), Time(Timestamp::now()));
-        let value = json!({"message": to_single_line(&message), "time": time, "errorCode": code});
+        let error_code = match error.grpc_code() {
+            Some(code) if config.features.attachment_error_codes => Some(code as i32),
+            _ => None,
+        };
+        let volume_error = json!({
+            "message": to_single_line(&error.to_string()),
+            "time": Time(Timestamp::now()),
+            "errorCode": error_code,
+        });
         let field = if step == "detach" { "detachError" } else { "attachError" };
-        let saved = self.patch_status(id, json!({field: value})).await;
-        // What does not come from the driver needs an operator, and there may be no pod.
-        if !matches!(saved, Err(ReconcileError::ObjectDeleted))
-            && (saved.is_err() || error.grpc_code().is_none())
-        {
-            events.emit_warning(
-                id.object_reference::<VolumeAttachment>(&()),
-                "AttachmentFailed",
-                error,
-            );
+        let write_result = self.patch_status(id, json!({field: volume_error})).await;
+        if matches!(write_result, Err(ReconcileError::ObjectDeleted)) {
+            return;
+        }
+        // An error that does not come from the driver needs an operator, and there may be no pod
+        // that shows the error.
+        if write_result.is_err() || error.grpc_code().is_none() {
+            let attachment_ref = id.object_reference::<VolumeAttachment>(&());
+            events.emit_warning(attachment_ref, "AttachmentFailed", error);
         }
     }
 }
@@ -219,8 +221,8 @@ impl Reconciler for AttachmentReconciler {
 impl AttachmentReconciler {
     /// Decides the next action for a VolumeAttachment, using the last comparison with ListVolumes.
     fn next_step(&self, attachment: &VolumeAttachment) -> AttachmentStep {
-        let finding = self.findings.lock().get(&ObjectId::from_object(attachment)).copied();
-        next_step(attachment, &self.context.driver, finding)
+        let mismatch = self.mismatches.lock().get(&ObjectId::from_object(attachment)).copied();
+        next_step(attachment, &self.context.driver, mismatch)
     }
 
     /// Attaches a volume that is already attached, to get its current publish context.
@@ -232,8 +234,8 @@ impl AttachmentReconciler {
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         match self.attach(attachment).await {
             Err(ReconcileError::Driver(..)) => {
-                self.patch_status(&ObjectId::from_object(attachment), json!({"attachError": null}))
-                    .await
+                let id = ObjectId::from_object(attachment);
+                self.patch_status(&id, json!({"attachError": null})).await
             }
             result => result,
         }
@@ -246,64 +248,58 @@ impl AttachmentReconciler {
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
-        let ControllerContext { client, driver, driver_client, config, driver_watch, .. } =
-            &self.context;
-        let (id, node) = (&ObjectId::from_object(attachment), &attachment.spec.node_name);
+        let ControllerContext { driver, driver_client, driver_watch, .. } = &self.context;
+        let id = &ObjectId::from_object(attachment);
+        let node = &attachment.spec.node_name;
         driver_watch.check_ready()?;
         if !driver.has_capability(ControllerCapability::PublishUnpublishVolume) {
             return self.patch_status(id, json!({"attached": true, "attachError": null})).await;
         }
-        // What fails before the VolumeAttachment is protected does not keep it from being deleted.
-        let volume = self.source_pv(attachment, true).await?;
-        let name = volume.name_any();
-        call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
-        if volume.metadata.deletion_timestamp.is_some() {
-            return Err(format!("PersistentVolume {name} is being deleted").into());
-        }
-        if annotations::pv_has_other_disk(attachment, &volume) {
-            let advice =
-                "stop the pods that use it, so that Kubernetes deletes this VolumeAttachment";
-            return Err(
-                format!("PersistentVolume {name} now refers to another disk; {advice}").into()
-            );
-        }
-        let csi = csi_conversion::csi_source(&volume)?.into_owned();
-        let node_id = self.node_ids.get(&self.context, node).await?;
-        let node_id =
-            node_id.ok_or_else(|| format!("the driver is not registered on node {node}"))?;
-        let secrets = secrets::read_secret(client, csi.controller_publish_secret_ref.as_ref())
-            .await
-            .inspect_err(|error| {
-                call_tracking::record_secret_failure("ControllerPublishVolume", error);
-            })?;
-        let request = ControllerPublishVolumeRequest {
-            volume_id: csi.volume_handle,
-            volume_capability: Some(csi_conversion::volume_capability(
-                &volume,
-                driver,
-                &config.default_fstype,
-            )?),
-            node_id,
-            readonly: csi.read_only == Some(true)
-                && driver.has_capability(ControllerCapability::PublishReadonly),
-            secrets,
-            volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
-        };
-        self.protect_attachment(attachment, &DiskReference::from_pv(&volume)?, &request.node_id)
+        // The VolumeAttachment gets its finalizer last, so that an earlier failure does not block
+        // its deletion.
+        let pv = self.source_pv(attachment, true).await?;
+        call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&pv));
+        check_pv_is_attachable(attachment, &pv)?;
+        let request = self.build_publish_request(&pv, node).await?;
+        self.protect_attachment(attachment, &DiskReference::from_pv(&pv)?, &request.node_id)
             .await?;
 
         let response = driver_client
             .call(driver_client.controller().controller_publish_volume(request))
             .await?;
-        // The patch is merged, so it has to remove the keys of an earlier response.
-        let old = attachment.status.iter().flat_map(|it| it.attachment_metadata.iter().flatten());
-        let mut context: BTreeMap<_, _> = old.map(|(key, _)| (key.clone(), None)).collect();
-        context.extend(response.publish_context.into_iter().map(|(key, value)| (key, Some(value))));
-        let context = (!context.is_empty()).then_some(context);
-        let status = json!({"attached": true, "attachmentMetadata": context, "attachError": null});
-        let saved = self.patch_status(id, status).await?;
-        tracing::info!(volume = name, node, "volume attached");
-        Ok(saved)
+        let metadata = attachment_metadata_patch(attachment, response.publish_context);
+        let status = json!({"attached": true, "attachmentMetadata": metadata, "attachError": null});
+        let updated = self.patch_status(id, status).await?;
+        tracing::info!(volume = pv.name_any(), node, "volume attached");
+        Ok(updated)
+    }
+
+    /// Builds the ControllerPublishVolume request for a PV. This reads the node ID and the Secret.
+    async fn build_publish_request(
+        &self,
+        pv: &PersistentVolume,
+        node: &str,
+    ) -> Result<ControllerPublishVolumeRequest, ReconcileError> {
+        let ControllerContext { client, driver, config, .. } = &self.context;
+        let csi = csi_conversion::csi_source(pv)?.into_owned();
+        let Some(node_id) = self.node_ids.get(&self.context, node).await? else {
+            return Err(format!("the driver is not registered on node {node}").into());
+        };
+        let secrets = secrets::read_secret(client, csi.controller_publish_secret_ref.as_ref())
+            .await
+            .inspect_err(|error| {
+                call_tracking::record_secret_failure("ControllerPublishVolume", error);
+            })?;
+        let capability = csi_conversion::volume_capability(pv, driver, &config.default_fstype)?;
+        Ok(ControllerPublishVolumeRequest {
+            volume_id: csi.volume_handle,
+            volume_capability: Some(capability),
+            node_id,
+            readonly: csi.read_only == Some(true)
+                && driver.has_capability(ControllerCapability::PublishReadonly),
+            secrets,
+            volume_context: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
+        })
     }
 
     /// Adds the finalizer to a VolumeAttachment, and records the disk and the node ID in its
@@ -318,7 +314,7 @@ impl AttachmentReconciler {
         let annotations = annotations::annotation_changes(attachment, disk, node_id);
         let lacks_finalizer =
             change_finalizer(&mut metadata, &attacher_finalizer(&self.context.driver), true);
-        // Even a patch that changes nothing goes through admission webhooks.
+        // The patch is skipped if possible, because even an empty patch calls admission webhooks.
         if !lacks_finalizer && annotations.is_empty() {
             return Ok(());
         }
@@ -328,8 +324,8 @@ impl AttachmentReconciler {
             "finalizers": metadata.finalizers,
             "annotations": annotations,
         }}));
-        let saved = self.attachment_api().patch(&attachment.name_any(), &patch).await;
-        saved.map(drop).map_err(ReconcileError::from_write_error)
+        let result = self.attachment_api().patch(&attachment.name_any(), &patch).await;
+        result.map(drop).map_err(ReconcileError::from_write_error)
     }
 
     /// Reads the PV of a VolumeAttachment. For an inline volume, returns a PV without a name.
@@ -339,7 +335,7 @@ impl AttachmentReconciler {
     async fn source_pv(
         &self,
         attachment: &VolumeAttachment,
-        protects: bool,
+        adds_finalizer: bool,
     ) -> Result<Box<PersistentVolume>, ReconcileError> {
         let source = &attachment.spec.source;
         if let Some(spec) = &source.inline_volume_spec {
@@ -347,36 +343,39 @@ impl AttachmentReconciler {
             return Ok(Box::new(PersistentVolume { spec, ..PersistentVolume::default() }));
         }
         let name = source.persistent_volume_name.as_deref().unwrap_or_default();
-        let volumes = Api::<PersistentVolume>::all(self.context.client.clone());
+        let pv_api = Api::<PersistentVolume>::all(self.context.client.clone());
         let finalizer = attacher_finalizer(&self.context.driver);
-        let is_settled = |volume: &PersistentVolume| {
-            // One that is being deleted takes no new finalizer, and the caller says that better.
-            volume.metadata.deletion_timestamp.is_some() || volume.finalizers().contains(&finalizer)
+        // A PV that is being deleted accepts no new finalizer. The caller has a clearer error
+        // message for that case than the API server.
+        let needs_no_patch = |pv: &PersistentVolume| {
+            pv.metadata.deletion_timestamp.is_some() || pv.finalizers().contains(&finalizer)
         };
-        // Even a patch that changes nothing waits for admission webhooks.
-        if protects
-            && self.disks.get_if_protected(name).is_some()
-            && let Some(volume) = volumes.get_opt(name).await?.filter(is_settled)
-        {
-            return Ok(Box::new(volume));
-        }
-        let mut refusal = None;
-        if protects {
+        let mut patch_error = None;
+        if adds_finalizer {
+            // A read is better than a patch that changes nothing, which calls admission webhooks.
+            if self.disks.get_if_protected(name).is_some()
+                && let Some(pv) = pv_api.get_opt(name).await?.filter(needs_no_patch)
+            {
+                return Ok(Box::new(pv));
+            }
             let patch = Patch::Strategic(json!({"metadata": {"finalizers": [finalizer]}}));
-            match volumes.patch(name, &patch).await {
-                Ok(volume) => return Ok(Box::new(volume)),
-                Err(error) => refusal = Some(ReconcileError::from_write_error(error)),
+            match pv_api.patch(name, &patch).await {
+                Ok(pv) => return Ok(Box::new(pv)),
+                Err(error) => patch_error = Some(ReconcileError::from_write_error(error)),
             }
         }
-        let missing = || {
-            let text = format!("PersistentVolume {name} does not exist; create it again");
-            ReconcileError::Blocked(FailureCause::Other, text)
+        let Some(pv) = pv_api.get_opt(name).await? else {
+            let message = format!("PersistentVolume {name} does not exist; create it again");
+            return Err(ReconcileError::Blocked(FailureCause::Other, message));
         };
-        let volume = volumes.get_opt(name).await?.ok_or_else(missing)?;
-        match refusal.filter(|_| !is_settled(&volume)) {
+        if needs_no_patch(&pv) {
+            return Ok(Box::new(pv));
+        }
+        match patch_error {
+            // The PV was created between the patch and the read.
             Some(ReconcileError::ObjectDeleted) => Err(ReconcileError::Conflict),
             Some(error) => Err(error),
-            None => Ok(Box::new(volume)),
+            None => Ok(Box::new(pv)),
         }
     }
 
@@ -387,11 +386,44 @@ impl AttachmentReconciler {
         status: Value,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        let saved = self.attachment_api().patch_status(&id.key.name, &patch).await;
-        saved.map(Box::new).map_err(ReconcileError::from_write_error)
+        let result = self.attachment_api().patch_status(&id.key.name, &patch).await;
+        result.map(Box::new).map_err(ReconcileError::from_write_error)
     }
 
     fn attachment_api(&self) -> Api<VolumeAttachment> {
         Api::all(self.context.client.clone())
     }
+}
+
+/// Checks that a PV is not being deleted, and still has the disk that the VolumeAttachment is for.
+fn check_pv_is_attachable(
+    attachment: &VolumeAttachment,
+    pv: &PersistentVolume,
+) -> Result<(), String> {
+    let name = pv.name_any();
+    if pv.metadata.deletion_timestamp.is_some() {
+        return Err(format!("PersistentVolume {name} is being deleted"));
+    }
+    if annotations::pv_has_other_disk(attachment, pv) {
+        let advice = "stop the pods that use it, so that Kubernetes deletes this VolumeAttachment";
+        return Err(format!("PersistentVolume {name} now refers to another disk; {advice}"));
+    }
+    Ok(())
+}
+
+/// Returns the merge patch that replaces `status.attachmentMetadata` with a new publish context.
+///
+/// A merge patch keeps the keys that it does not mention, so each old key is set to null.
+fn attachment_metadata_patch(
+    attachment: &VolumeAttachment,
+    publish_context: impl IntoIterator<Item = (String, String)>,
+) -> Option<BTreeMap<String, Option<String>>> {
+    let mut patch = BTreeMap::new();
+    if let Some(status) = &attachment.status
+        && let Some(old_metadata) = &status.attachment_metadata
+    {
+        patch.extend(old_metadata.keys().map(|key| (key.clone(), None)));
+    }
+    patch.extend(publish_context.into_iter().map(|(key, value)| (key, Some(value))));
+    (!patch.is_empty()).then_some(patch)
 }

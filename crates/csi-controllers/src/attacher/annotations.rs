@@ -34,8 +34,8 @@ pub(super) struct DiskReference {
 
 impl DiskReference {
     /// Returns the disk that a PV refers to. Fails if the PV cannot be translated to CSI.
-    pub(super) fn from_pv(volume: &PersistentVolume) -> Result<Self, ReconcileError> {
-        let csi = csi_conversion::csi_source(volume)?;
+    pub(super) fn from_pv(pv: &PersistentVolume) -> Result<Self, ReconcileError> {
+        let csi = csi_conversion::csi_source(pv)?;
         let secret = csi.controller_publish_secret_ref.clone().map(Box::new);
         Ok(Self { handle: csi.volume_handle.as_str().into(), secret })
     }
@@ -45,12 +45,12 @@ impl DiskReference {
     /// Returns None if external-attacher or an older release has attached the volume.
     pub(super) fn from_annotations(attachment: &VolumeAttachment) -> Option<Self> {
         let annotations = attachment.annotations();
-        let secret =
-            annotations.get(PUBLISH_SECRET_ANNOTATION).and_then(|text| text.split_once('/'));
-        let secret = secret.map(|(namespace, name)| {
+        let handle = annotations.get(VOLUME_HANDLE_ANNOTATION)?;
+        let secret_path = annotations.get(PUBLISH_SECRET_ANNOTATION);
+        let secret = secret_path.and_then(|path| path.split_once('/')).map(|(namespace, name)| {
             Box::new(SecretReference { namespace: Some(namespace.into()), name: Some(name.into()) })
         });
-        Some(Self { handle: annotations.get(VOLUME_HANDLE_ANNOTATION)?.as_str().into(), secret })
+        Some(Self { handle: handle.as_str().into(), secret })
     }
 }
 
@@ -62,29 +62,30 @@ pub(super) fn annotation_changes(
     disk: &DiskReference,
     node_id: &str,
 ) -> BTreeMap<&'static str, Option<String>> {
-    let secret = disk.secret.as_ref().map(|secret| {
+    let secret_path = disk.secret.as_ref().map(|secret| {
         [&secret.namespace, &secret.name].map(|part| part.as_deref().unwrap_or_default()).join("/")
     });
-    let mut wanted = BTreeMap::from([
+    let mut changes = BTreeMap::from([
         (ATTACHMENT_UID_ANNOTATION, attachment.uid()),
         (VOLUME_HANDLE_ANNOTATION, Some(disk.handle.to_string())),
-        (PUBLISH_SECRET_ANNOTATION, secret),
+        (PUBLISH_SECRET_ANNOTATION, secret_path),
         (NODE_ID_ANNOTATION, Some(node_id.to_owned())),
         (EARLIER_NODE_IDS_ANNOTATION, None),
     ]);
-    wanted.retain(|key, value| attachment.annotations().get(*key) != value.as_ref());
-    wanted
+    changes.retain(|key, value| attachment.annotations().get(*key) != value.as_ref());
+    changes
 }
 
 /// Returns the reason why a VolumeAttachment's annotations may have been copied from another
 /// object, for example from another cluster. Returns None if the annotations can be trusted.
 pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Option<&'static str> {
     let annotations = attachment.annotations();
-    if let Some(uid) = annotations.get(ATTACHMENT_UID_ANNOTATION) {
-        let is_copy = Some(uid) != attachment.metadata.uid.as_ref();
+    if let Some(recorded_uid) = annotations.get(ATTACHMENT_UID_ANNOTATION) {
+        let is_copy = Some(recorded_uid) != attachment.metadata.uid.as_ref();
         return is_copy.then_some("this VolumeAttachment may be a copy from another cluster");
     }
-    // external-attacher and older releases record no UID. A copy is created without the status.
+    // external-attacher and older releases record no UID. A copy is created without its status, so
+    // it has a node ID but is not attached.
     let is_unconfirmed =
         annotations.contains_key(NODE_ID_ANNOTATION) && !super::is_attached(attachment);
     is_unconfirmed.then_some(
@@ -96,29 +97,29 @@ pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Optio
 /// Returns all node IDs that the annotations of a VolumeAttachment record. The latest ID is last.
 pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     let annotations = attachment.annotations();
-    let earlier = annotations
-        .get(EARLIER_NODE_IDS_ANNOTATION)
-        .and_then(|json| serde_json::from_str(json).ok());
-    let mut ids: Vec<String> = earlier.unwrap_or_default();
-    ids.extend(annotations.get(NODE_ID_ANNOTATION).cloned());
-    ids
+    let earlier_json = annotations.get(EARLIER_NODE_IDS_ANNOTATION);
+    let mut node_ids: Vec<String> =
+        earlier_json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
+    node_ids.extend(annotations.get(NODE_ID_ANNOTATION).cloned());
+    node_ids
 }
 
 /// Returns whether a PV certainly refers to another disk than the disk for which the
 /// VolumeAttachment was created.
-pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, volume: &PersistentVolume) -> bool {
-    let recorded = attachment.annotations().get(VOLUME_HANDLE_ANNOTATION);
-    let Ok(csi) = csi_conversion::csi_source(volume) else { return recorded.is_some() };
-    match recorded {
-        _ if csi.driver != attachment.spec.attacher => true,
-        Some(handle) => *handle != csi.volume_handle,
-        // A tool may name its attachments in another way, but then the PV is the older object.
-        None => {
-            !name_matches_handle(attachment, &csi.volume_handle)
-                && volume.metadata.name.is_some()
-                && volume.creation_timestamp() >= attachment.creation_timestamp()
-        }
+pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, pv: &PersistentVolume) -> bool {
+    let recorded_handle = attachment.annotations().get(VOLUME_HANDLE_ANNOTATION);
+    let Ok(csi) = csi_conversion::csi_source(pv) else { return recorded_handle.is_some() };
+    if csi.driver != attachment.spec.attacher {
+        return true;
     }
+    if let Some(recorded_handle) = recorded_handle {
+        return *recorded_handle != csi.volume_handle;
+    }
+    // A tool may name its VolumeAttachments differently, but then the PV is the older object.
+    let is_inline_volume = pv.metadata.name.is_none();
+    !name_matches_handle(attachment, &csi.volume_handle)
+        && !is_inline_volume
+        && pv.creation_timestamp() >= attachment.creation_timestamp()
 }
 
 /// Returns whether the name of a VolumeAttachment is consistent with a volume handle.
@@ -130,5 +131,6 @@ pub(super) fn name_matches_handle(attachment: &VolumeAttachment, handle: &str) -
     let Some(hash) = name.strip_prefix("csi-").filter(|hash| hash.len() == 64) else { return true };
     let spec = &attachment.spec;
     let digest = Sha256::digest([handle, &spec.attacher, &spec.node_name].concat());
-    digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>() == hash
+    let expected_hash: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    hash == expected_hash
 }

@@ -20,6 +20,12 @@ use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
 use crate::volumes::{csi_conversion, secrets};
 
+/// The disk and the machine for a ControllerUnpublishVolume call.
+struct DetachTarget {
+    disk: DiskReference,
+    node_id: String,
+}
+
 impl AttachmentReconciler {
     /// Detaches the volume of a deleted VolumeAttachment, and removes our finalizer.
     ///
@@ -29,33 +35,18 @@ impl AttachmentReconciler {
         &self,
         mut attachment: Box<VolumeAttachment>,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
-        let ControllerContext { client, driver, driver_client, .. } = &self.context;
+        let ControllerContext { client, driver, .. } = &self.context;
         if driver.has_capability(PublishUnpublishVolume)
-            && let Some((disk, node_id)) = self.detach_target(&attachment).await?
+            && let Some(target) = self.detach_target(&attachment).await?
         {
-            let request = ControllerUnpublishVolumeRequest {
-                volume_id: disk.handle.to_string(),
-                node_id: node_id.clone(),
-                // Without the secret, a driver could look in another account and find nothing attached.
-                secrets: secrets::read_secret(client, disk.secret.as_deref()).await?,
-                ..ControllerUnpublishVolumeRequest::default()
-            };
-            self.report_earlier_machines(&attachment, &disk, &node_id);
-            if let Err(error) = driver_client
-                .call(driver_client.controller().controller_unpublish_volume(request))
-                .await
-            {
-                Box::pin(self.record_pvc_namespace(&attachment)).await;
-                return Err(error);
-            }
-            let spec = &attachment.spec;
-            let (volume, node) = (&spec.source.persistent_volume_name, &spec.node_name);
-            tracing::info!(volume, node, "volume detached");
+            self.unpublish(&attachment, &target).await?;
         }
         self.cache.lock().mark_finalized(&attachment);
-        // If the status changed first, the next attempt would detach the volume a second time.
-        merge_finalizer(client, &*attachment, &attacher_finalizer(driver), false).await?;
-        change_finalizer(&mut attachment.metadata, &attacher_finalizer(driver), false);
+        // The finalizer is removed before the status changes. In the other order, a failure in
+        // between would make the next attempt detach the volume a second time.
+        let finalizer = attacher_finalizer(driver);
+        merge_finalizer(client, &*attachment, &finalizer, false).await?;
+        change_finalizer(&mut attachment.metadata, &finalizer, false);
         if attachment.finalizers().is_empty() {
             return Ok(attachment);
         }
@@ -63,14 +54,45 @@ impl AttachmentReconciler {
         self.patch_status(&ObjectId::from_object(&*attachment), status).await
     }
 
+    /// Calls ControllerUnpublishVolume to detach a disk from a machine.
+    async fn unpublish(
+        &self,
+        attachment: &VolumeAttachment,
+        target: &DetachTarget,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { client, driver_client, .. } = &self.context;
+        let DetachTarget { disk, node_id } = target;
+        // A missing Secret is an error. Without the Secret, a driver could search another account,
+        // find nothing attached, and return success.
+        let secrets = secrets::read_secret(client, disk.secret.as_deref()).await?;
+        let request = ControllerUnpublishVolumeRequest {
+            volume_id: disk.handle.to_string(),
+            node_id: node_id.clone(),
+            secrets,
+            ..ControllerUnpublishVolumeRequest::default()
+        };
+        self.report_earlier_machines(attachment, disk, node_id);
+        let result = driver_client
+            .call(driver_client.controller().controller_unpublish_volume(request))
+            .await;
+        if let Err(error) = result {
+            Box::pin(self.record_pvc_namespace(attachment)).await;
+            return Err(error);
+        }
+        let volume = &attachment.spec.source.persistent_volume_name;
+        let node = &attachment.spec.node_name;
+        tracing::info!(volume, node, "volume detached");
+        Ok(())
+    }
+
     /// Tells the outage detection the namespace of the PVC whose volume has failed to detach.
     ///
     /// This happens only after a failure, so that a successful detach does not have to read the PV.
     async fn record_pvc_namespace(&self, attachment: &VolumeAttachment) {
         if !call_tracking::has_call_namespace()
-            && let Ok(volume) = self.source_pv(attachment, false).await
+            && let Ok(pv) = self.source_pv(attachment, false).await
         {
-            call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&volume));
+            call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&pv));
         }
     }
 
@@ -80,13 +102,14 @@ impl AttachmentReconciler {
     /// Somebody may have removed the finalizer, or the deletion may have begun just before the
     /// finalizer was added.
     pub(super) fn report_unless_detached(&self, attachment: &VolumeAttachment) {
-        let (driver, finalizers) = (&self.context.driver, attachment.finalizers());
-        // Another finalizer has kept the object after an earlier attacher detached the volume.
-        let was_detached = !is_attached(attachment)
+        let driver = &self.context.driver;
+        let finalizers = attachment.finalizers();
+        // Another finalizer can keep the object after an earlier attacher has detached the volume.
+        let was_detached_earlier = !is_attached(attachment)
             && !finalizers.is_empty()
             && !finalizers.contains(&attacher_finalizer(driver));
         if driver.owns_attachment(attachment)
-            && !was_detached
+            && !was_detached_earlier
             && !self.cache.lock().is_finalized(attachment)
         {
             let reason = "its VolumeAttachment was removed before the volume was detached";
@@ -100,13 +123,13 @@ impl AttachmentReconciler {
         &self,
         attachment: &VolumeAttachment,
         disk: &DiskReference,
-        current: &str,
+        current_node_id: &str,
     ) {
-        let mut earlier = annotations::recorded_node_ids(attachment);
-        earlier.retain(|node_id| node_id != current);
+        let mut earlier_node_ids = annotations::recorded_node_ids(attachment);
+        earlier_node_ids.retain(|node_id| node_id != current_node_id);
         let reason = annotations::why_attachment_may_be_copy(attachment)
             .unwrap_or("the node has another ID now");
-        self.report_leak(attachment, Some(disk), &earlier, reason);
+        self.report_leak(attachment, Some(disk), &earlier_node_ids, reason);
     }
 
     /// Emits a warning that a disk may still be attached to the given machines, if there are any.
@@ -114,23 +137,23 @@ impl AttachmentReconciler {
         &self,
         attachment: &VolumeAttachment,
         disk: Option<&DiskReference>,
-        node_ids: &[String],
+        machines: &[String],
         reason: &str,
     ) {
-        if node_ids.is_empty() {
+        if machines.is_empty() {
             return;
         }
-        let name = attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default();
+        let pv_name = attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default();
         let volume = match disk.cloned().or_else(|| DiskReference::from_annotations(attachment)) {
             Some(disk) => format!("volume {}", disk.handle),
-            None => format!("the original volume of PV {name}"),
+            None => format!("the original volume of PV {pv_name}"),
         };
-        let text = format!(
+        let message = format!(
             "{volume} may still be attached to {}, because {reason}; if that machine does not use \
              the volume, detach it in the storage system",
-            node_ids.join(" and ")
+            machines.join(" and ")
         );
-        self.context.events.report_leak(attachment.object_ref(&()), &text);
+        self.context.events.report_leak(attachment.object_ref(&()), &message);
     }
 
     /// Decides which disk to detach from which machine.
@@ -141,30 +164,52 @@ impl AttachmentReconciler {
     async fn detach_target(
         &self,
         attachment: &VolumeAttachment,
-    ) -> Result<Option<(DiskReference, String)>, ReconcileError> {
+    ) -> Result<Option<DetachTarget>, ReconcileError> {
         let node = &attachment.spec.node_name;
-        let disk = self.attached_disk_of_pv(attachment).await?;
-        let registered = self.node_ids.get(&self.context, node).await?;
-        let recorded = attachment.annotations().get(NODE_ID_ANNOTATION);
-        let doubt = annotations::why_attachment_may_be_copy(attachment);
-        let (disk, reason) =
-            match (disk, registered, doubt, DiskReference::from_annotations(attachment)) {
-                (Some(disk), Some(node_id), ..) => return Ok(Some((disk, node_id))),
-                (disk, _, Some(doubt), _) => (disk, doubt),
-                (Some(disk), None, None, _) => {
-                    let unknown = || format!("node {node} was deleted, and its node ID is unknown");
-                    return Ok(Some((disk, recorded.ok_or_else(unknown)?.clone())));
-                }
-                // The machine is still this cluster's node, so the deletion speaks for that machine.
-                (None, Some(node_id), None, Some(disk)) if recorded == Some(&node_id) => {
-                    return Ok(Some((disk, node_id)));
-                }
-                (None, ..) => (None, "the PV was deleted or replaced"),
+        let pv_disk = self.attached_disk_of_pv(attachment).await?;
+        let registered_node_id = self.node_ids.get(&self.context, node).await?;
+        if let Some(disk) = &pv_disk
+            && let Some(node_id) = registered_node_id
+        {
+            return Ok(Some(DetachTarget { disk: disk.clone(), node_id }));
+        }
+        if let Some(reason) = annotations::why_attachment_may_be_copy(attachment) {
+            self.report_skipped_detach(attachment, pv_disk.as_ref(), reason);
+            return Ok(None);
+        }
+
+        let recorded_node_id = attachment.annotations().get(NODE_ID_ANNOTATION);
+        // The PV is valid, so the node is gone or no longer has the driver.
+        if let Some(disk) = pv_disk {
+            let Some(node_id) = recorded_node_id.cloned() else {
+                return Err(format!("node {node} was deleted, and its node ID is unknown").into());
             };
-        let mut machines = annotations::recorded_node_ids(attachment);
-        machines.extend(machines.is_empty().then(|| format!("node {node}")));
-        self.report_leak(attachment, disk.as_ref(), &machines, reason);
+            return Ok(Some(DetachTarget { disk, node_id }));
+        }
+        // The PV is gone or replaced. If the recorded machine is still this cluster's node, the
+        // deletion of the VolumeAttachment proves that the machine no longer uses the disk.
+        if let Some(node_id) = registered_node_id
+            && recorded_node_id == Some(&node_id)
+            && let Some(disk) = DiskReference::from_annotations(attachment)
+        {
+            return Ok(Some(DetachTarget { disk, node_id }));
+        }
+        self.report_skipped_detach(attachment, None, "the PV was deleted or replaced");
         Ok(None)
+    }
+
+    /// Reports a possible leak for a detach that was skipped because it would not be safe.
+    fn report_skipped_detach(
+        &self,
+        attachment: &VolumeAttachment,
+        disk: Option<&DiskReference>,
+        reason: &str,
+    ) {
+        let mut machines = annotations::recorded_node_ids(attachment);
+        if machines.is_empty() {
+            machines.push(format!("node {}", attachment.spec.node_name));
+        }
+        self.report_leak(attachment, disk, &machines, reason);
     }
 
     /// Returns the disk of a VolumeAttachment's PV, or None if the PV was deleted or no longer
@@ -175,20 +220,23 @@ impl AttachmentReconciler {
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Option<DiskReference>, ReconcileError> {
-        let recorded = DiskReference::from_annotations(attachment);
-        let name = attachment.spec.source.persistent_volume_name.as_deref();
-        let fits = |disk: &DiskReference| match &recorded {
-            Some(recorded) => recorded.handle == disk.handle,
+        let recorded_disk = DiskReference::from_annotations(attachment);
+        let is_attached_disk = |disk: &DiskReference| match &recorded_disk {
+            Some(recorded_disk) => recorded_disk.handle == disk.handle,
             None => annotations::name_matches_handle(attachment, &disk.handle),
         };
-        if let Some(disk) = name.and_then(|name| self.disks.get_if_protected(name)).filter(fits) {
-            return Ok(Some(disk));
+        if let Some(pv_name) = &attachment.spec.source.persistent_volume_name
+            && let Some(watched_disk) = self.disks.get_if_protected(pv_name)
+            && is_attached_disk(&watched_disk)
+        {
+            return Ok(Some(watched_disk));
         }
         match self.source_pv(attachment, false).await {
-            Err(ReconcileError::Blocked(..)) if recorded.is_some() => Ok(None),
+            // `Blocked` means that the PV does not exist.
+            Err(ReconcileError::Blocked(..)) if recorded_disk.is_some() => Ok(None),
             Err(error) => Err(error),
-            Ok(volume) if annotations::pv_has_other_disk(attachment, &volume) => Ok(None),
-            Ok(volume) => DiskReference::from_pv(&volume).map(Some),
+            Ok(pv) if annotations::pv_has_other_disk(attachment, &pv) => Ok(None),
+            Ok(pv) => DiskReference::from_pv(&pv).map(Some),
         }
     }
 }

@@ -55,9 +55,9 @@ struct ExpectedAttachment {
     uid: Option<String>,
     state: AttachmentState,
     volume: VolumeReference,
-    node: Box<str>,
-    /// What the attachment has recorded.
-    node_id: Option<Box<str>>,
+    node_name: Box<str>,
+    /// The node ID from the annotation of the VolumeAttachment.
+    recorded_node_id: Option<Box<str>>,
 }
 
 /// The result of the last attach or detach, according to the status of a VolumeAttachment.
@@ -81,29 +81,29 @@ enum VolumeReference {
 pub(super) fn is_supported_by(driver: &DriverInfo) -> bool {
     [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
         .into_iter()
-        .all(|it| driver.has_capability(it))
+        .all(|capability| driver.has_capability(capability))
 }
 
 /// Starts the task that periodically compares the VolumeAttachments with ListVolumes, if the driver
 /// supports that.
 pub(super) fn start(
     watches: &mut SharedWatches,
-    attachments: Arc<AttachmentReconciler>,
+    reconciler: Arc<AttachmentReconciler>,
     queue: WorkQueue,
 ) {
-    if !is_supported_by(&attachments.context.driver) {
+    if !is_supported_by(&reconciler.context.driver) {
         return;
     }
-    let known = ComparisonInputs::watch(&attachments.context, watches, attachments.disks.clone());
+    let inputs = ComparisonInputs::watch(&reconciler.context, watches, reconciler.disks.clone());
     watches.spawn(async move {
-        let context = &attachments.context;
+        let context = &reconciler.context;
         loop {
             sleep(context.config.reconcile_sync).await;
             if context.driver_watch.check_ready().is_err() {
                 continue;
             }
-            match known.find_mismatches(context).await {
-                Ok(findings) => queue_mismatches(findings, &attachments, &queue),
+            match inputs.find_mismatches(context).await {
+                Ok(mismatches) => queue_mismatches(mismatches, &reconciler, &queue),
                 Err(error) => tracing::warn!("cannot compare the attached volumes: {error}"),
             }
         }
@@ -112,17 +112,19 @@ pub(super) fn start(
 
 /// Passes the result of a comparison to the reconciler, and queues the affected VolumeAttachments.
 fn queue_mismatches(
-    findings: HashMap<ObjectId, AttachmentMismatch>,
-    attachments: &AttachmentReconciler,
+    mismatches: HashMap<ObjectId, AttachmentMismatch>,
+    reconciler: &AttachmentReconciler,
     queue: &WorkQueue,
 ) {
-    let earlier = std::mem::replace(&mut *attachments.findings.lock(), findings.clone());
-    for (id, finding) in findings {
-        if finding == AttachmentMismatch::Lost {
+    let previous = std::mem::replace(&mut *reconciler.mismatches.lock(), mismatches.clone());
+    for (id, mismatch) in mismatches {
+        if mismatch == AttachmentMismatch::Lost {
             tracing::warn!(attachment = %id.key, "the driver has lost an attachment");
         }
-        // If the calls keep failing although the list shows success, they need their backoff.
-        if finding == AttachmentMismatch::Completed && earlier.get(&id) != Some(&finding) {
+        // The backoff ends only the first time. If the calls keep failing although ListVolumes
+        // shows success, they need their backoff.
+        let is_new = previous.get(&id) != Some(&mismatch);
+        if mismatch == AttachmentMismatch::Completed && is_new {
             queue.end_backoff(id);
         } else {
             queue.add(id);
@@ -133,29 +135,34 @@ fn queue_mismatches(
 impl ComparisonInputs {
     /// Creates the indexes, which the watches of VolumeAttachments and CSINodes keep up to date.
     fn watch(context: &ControllerContext, watches: &mut SharedWatches, disks: PvDiskIndex) -> Self {
-        let (attachments, node_ids) = (WatchIndex::default(), WatchIndex::default());
-        let (index, driver) = (attachments.clone(), Arc::clone(&context.driver));
+        let inputs =
+            Self { attachments: WatchIndex::default(), disks, node_ids: WatchIndex::default() };
+
+        let attachments = inputs.attachments.clone();
+        let driver = Arc::clone(&context.driver);
         watches.attachment_listeners.push(Box::new(move |event| {
-            index.update(event, |attachment| {
+            attachments.update(event, |attachment| {
                 ExpectedAttachment::from_attachment(attachment, &driver).map(Arc::new)
             });
         }));
-        let (index, driver) = (node_ids.clone(), Arc::clone(&context.driver));
-        let objects = Api::<CSINode>::all(context.client.clone());
+
+        let node_ids = inputs.node_ids.clone();
+        let driver = Arc::clone(&context.driver);
+        let csi_node_watch = WatchSpec {
+            objects: Api::<CSINode>::all(context.client.clone()),
+            label_selector: None,
+            initial_sync: InitialSync::List,
+            is_essential: false,
+        };
         watches.add_watch(
-            WatchSpec {
-                objects,
-                label_selector: None,
-                initial_sync: InitialSync::List,
-                is_essential: false,
-            },
+            csi_node_watch,
             Box::new(move |event| {
-                index.update(event, |node| {
-                    Some(driver.csi_node_entry(node)?.node_id.as_str().into())
+                node_ids.update(event, |csi_node| {
+                    Some(driver.csi_node_entry(csi_node)?.node_id.as_str().into())
                 });
             }),
         );
-        Self { attachments, disks, node_ids }
+        inputs
     }
 
     /// Calls ListVolumes, and returns the VolumeAttachments that disagree with the response.
@@ -163,18 +170,19 @@ impl ComparisonInputs {
         &self,
         context: &ControllerContext,
     ) -> Result<HashMap<ObjectId, AttachmentMismatch>, ReconcileError> {
-        // In the other order, volumes that are attached meanwhile would seem to be lost.
-        let before = self.attachments.values();
+        // Only VolumeAttachments with the same state before and after ListVolumes are compared.
+        // Otherwise, a volume that is attached during the call would seem to be lost.
+        let attachments_before = self.attachments.values();
         let published = list_published_node_ids(context).await?;
-        let before: HashSet<_> =
-            before.iter().map(|expected| (&expected.uid, expected.state)).collect();
-        let mut findings = HashMap::new();
+        let states_before: HashSet<_> =
+            attachments_before.iter().map(|expected| (&expected.uid, expected.state)).collect();
+        let mut mismatches = HashMap::new();
         self.attachments.for_each(|name, expected| {
-            if !before.contains(&(&expected.uid, expected.state)) {
+            if !states_before.contains(&(&expected.uid, expected.state)) {
                 return;
             }
             let is_published = self.is_published(expected, &context.driver, &published);
-            let finding = match (expected.state, is_published) {
+            let mismatch = match (expected.state, is_published) {
                 (AttachmentState::Attached | AttachmentState::ReattachFailed, Some(false)) => {
                     AttachmentMismatch::Lost
                 }
@@ -182,12 +190,10 @@ impl ComparisonInputs {
                 | (AttachmentState::DetachFailed, Some(false)) => AttachmentMismatch::Completed,
                 _ => return,
             };
-            findings.insert(
-                ObjectId { uid: expected.uid.clone(), ..ObjectId::from_name(name) },
-                finding,
-            );
+            let id = ObjectId { uid: expected.uid.clone(), ..ObjectId::from_name(name) };
+            mismatches.insert(id, mismatch);
         });
-        Ok(findings)
+        Ok(mismatches)
     }
 
     /// Returns whether ListVolumes shows the volume of a VolumeAttachment on its node.
@@ -199,21 +205,32 @@ impl ComparisonInputs {
         driver: &DriverInfo,
         published: &PublishedNodeIds,
     ) -> Option<bool> {
-        // Another machine may have the name of the node by now.
-        let node_id = self.node_ids.get(&expected.node);
-        // A disk can be detached from a deleted node, but not attached to it.
-        let trusts_record =
-            expected.state == AttachmentState::DetachFailed || !self.node_ids.is_complete();
-        let node_id = if trusts_record { node_id.or(expected.node_id.clone()) } else { node_id }?;
-        let handle = String::from(match &expected.volume {
+        let node_id = self.node_id_of(expected)?;
+        let mut handle = String::from(match &expected.volume {
             VolumeReference::Handle(handle) => handle.clone(),
             VolumeReference::Pv(name) => self.handle_of_pv(name)?,
         });
-        // The ID of an in-tree volume may lack what only the ID of its node says.
-        let kind = driver.in_tree_plugin().filter(|_| !published.contains_key(&handle));
-        let handle =
-            kind.and_then(|kind| kind.repair_handle(&handle, &node_id).ok()).unwrap_or(handle);
-        Some(published.get(&handle).is_some_and(|nodes| nodes.iter().any(|it| **it == *node_id)))
+        // The handle of an in-tree volume may lack parts that only the node ID contains.
+        if !published.contains_key(&handle)
+            && let Some(plugin) = driver.in_tree_plugin()
+            && let Ok(repaired_handle) = plugin.repair_handle(&handle, &node_id)
+        {
+            handle = repaired_handle;
+        }
+        let Some(published_node_ids) = published.get(&handle) else { return Some(false) };
+        Some(published_node_ids.iter().any(|published_id| **published_id == *node_id))
+    }
+
+    /// Returns the driver's ID of a VolumeAttachment's node, or None if the ID is unknown.
+    fn node_id_of(&self, expected: &ExpectedAttachment) -> Option<Box<str>> {
+        // The CSINode takes precedence, because another machine may have the node's name by now.
+        if let Some(registered_node_id) = self.node_ids.get(&expected.node_name) {
+            return Some(registered_node_id);
+        }
+        // A disk can be detached from a deleted node, but cannot be attached to it.
+        let may_use_recorded_id =
+            expected.state == AttachmentState::DetachFailed || !self.node_ids.is_complete();
+        if may_use_recorded_id { expected.recorded_node_id.clone() } else { None }
     }
 
     /// Returns the volume handle of a PV from the watch, and logs a warning if the PV is missing.
@@ -235,25 +252,32 @@ impl ExpectedAttachment {
             return None;
         }
         let is_deleted = attachment.metadata.deletion_timestamp.is_some();
-        // The annotation is written before the first call.
-        let was_called = attachment.annotations().contains_key(NODE_ID_ANNOTATION);
+        let annotation = |key: &str| attachment.annotations().get(key).map(String::as_str);
+        let recorded_node_id = annotation(NODE_ID_ANNOTATION);
+        // The node ID is recorded before the first call.
+        let was_driver_called = recorded_node_id.is_some();
         let state = match (is_deleted, is_attached(attachment), has_error(attachment)) {
             (true, _, true) => AttachmentState::DetachFailed,
             (false, true, false) => AttachmentState::Attached,
             (false, true, true) => AttachmentState::ReattachFailed,
-            (false, false, true) if was_called => AttachmentState::AttachFailed,
+            (false, false, true) if was_driver_called => AttachmentState::AttachFailed,
             _ => return None,
         };
-        let [handle, node_id]: [Option<Box<str>>; 2] =
-            [VOLUME_HANDLE_ANNOTATION, NODE_ID_ANNOTATION]
-                .map(|key| Some(attachment.annotations().get(key)?.as_str().into()));
         let source = &attachment.spec.source;
-        let inline = source.inline_volume_spec.as_ref().and_then(|spec| spec.csi.as_ref());
-        let handle = handle.or_else(|| Some(inline?.volume_handle.as_str().into()));
-        let pv = source.persistent_volume_name.as_deref().unwrap_or_default();
-        let volume = handle.map_or_else(|| VolumeReference::Pv(pv.into()), VolumeReference::Handle);
-        let node = attachment.spec.node_name.as_str().into();
-        Some(Self { uid: attachment.uid(), state, volume, node, node_id })
+        let inline_source = source.inline_volume_spec.as_ref().and_then(|spec| spec.csi.as_ref());
+        let inline_handle = inline_source.map(|csi| csi.volume_handle.as_str());
+        let pv_name = source.persistent_volume_name.as_deref().unwrap_or_default();
+        let volume = match annotation(VOLUME_HANDLE_ANNOTATION).or(inline_handle) {
+            Some(handle) => VolumeReference::Handle(handle.into()),
+            None => VolumeReference::Pv(pv_name.into()),
+        };
+        Some(Self {
+            uid: attachment.uid(),
+            state,
+            volume,
+            node_name: attachment.spec.node_name.as_str().into(),
+            recorded_node_id: recorded_node_id.map(Box::from),
+        })
     }
 }
 
@@ -264,28 +288,29 @@ type PublishedNodeIds = HashMap<String, Vec<String>>;
 async fn list_published_node_ids(
     context: &ControllerContext,
 ) -> Result<PublishedNodeIds, ReconcileError> {
-    let plugin = &context.driver_client;
-    let max_entries = context.config.max_entries;
-    let mut request = ListVolumesRequest { max_entries, ..Default::default() };
-    let mut volumes = HashMap::new();
-    // Tokens are opaque and pages may be empty, so only time shows that a list has no end.
-    let (limit, mut last_progress) =
-        (context.config.call_timeout(Controller::Attacher), Instant::now());
+    let ControllerContext { driver_client, config, .. } = context;
+    let mut request = ListVolumesRequest { max_entries: config.max_entries, ..Default::default() };
+    let mut published = HashMap::new();
+    // Tokens are opaque and pages may be empty, so only a timeout can detect an endless list.
+    let timeout = config.call_timeout(Controller::Attacher);
+    let mut last_progress = Instant::now();
     loop {
-        let response = plugin.call(plugin.controller().list_volumes(request.clone())).await?;
-        let known = volumes.len();
+        let response =
+            driver_client.call(driver_client.controller().list_volumes(request.clone())).await?;
+        let volumes_before = published.len();
         for entry in response.entries {
-            let nodes = entry.status.unwrap_or_default().published_node_ids;
-            volumes.insert(entry.volume.unwrap_or_default().volume_id, nodes);
+            let node_ids = entry.status.unwrap_or_default().published_node_ids;
+            published.insert(entry.volume.unwrap_or_default().volume_id, node_ids);
         }
         if response.next_token.is_empty() {
-            return Ok(volumes);
+            return Ok(published);
         }
-        if volumes.len() > known {
+        if published.len() > volumes_before {
             last_progress = Instant::now();
-        } else if last_progress.elapsed() > limit {
-            let text = format!("ListVolumes returned more pages, but no new volume for {limit:?}");
-            return Err(text.into());
+        } else if last_progress.elapsed() > timeout {
+            let message =
+                format!("ListVolumes returned more pages, but no new volume for {timeout:?}");
+            return Err(message.into());
         }
         request.starting_token = response.next_token;
     }

@@ -31,18 +31,29 @@ impl NodeIdCache {
     pub(super) async fn get(
         &self,
         context: &ControllerContext,
-        node: &str,
+        node_name: &str,
     ) -> Result<Option<String>, ReconcileError> {
-        let response = {
-            let mut all = self.0.lock();
-            all.retain(|_, (time, _)| time.elapsed() < NODE_ID_MAX_AGE);
-            let new = || (Instant::now(), NodeIdLookup::default());
-            Arc::clone(&all.entry(node.to_owned()).or_insert_with(new).1)
-        };
-        let read = || async {
-            let found = Api::<CSINode>::all(context.client.clone()).get_opt(node).await?;
-            Ok(found.and_then(|it| Some(context.driver.csi_node_entry(&it)?.node_id.clone())))
-        };
-        response.get_or_try_init(read).await.cloned()
+        let lookup = self.shared_lookup(node_name);
+        lookup.get_or_try_init(|| read_node_id(context, node_name)).await.cloned()
     }
+
+    /// Removes the expired lookups, and returns the current or a new lookup for a node.
+    fn shared_lookup(&self, node_name: &str) -> NodeIdLookup {
+        let mut lookups = self.0.lock();
+        lookups.retain(|_, (started_at, _)| started_at.elapsed() < NODE_ID_MAX_AGE);
+        let (_, lookup) = lookups
+            .entry(node_name.to_owned())
+            .or_insert_with(|| (Instant::now(), NodeIdLookup::default()));
+        Arc::clone(lookup)
+    }
+}
+
+/// Reads a node's CSINode from the API server, and returns the driver's node ID from it.
+async fn read_node_id(
+    context: &ControllerContext,
+    node_name: &str,
+) -> Result<Option<String>, ReconcileError> {
+    let csi_node_api = Api::<CSINode>::all(context.client.clone());
+    let Some(csi_node) = csi_node_api.get_opt(node_name).await? else { return Ok(None) };
+    Ok(context.driver.csi_node_entry(&csi_node).map(|entry| entry.node_id.clone()))
 }

@@ -13,7 +13,15 @@ use crate::volumes::ownership::ObjectOwner;
 
 /// The disks of the driver's PVs by PV name, as the watch has shown them. Clones share the index.
 #[derive(Clone)]
-pub(super) struct PvDiskIndex(WatchIndex<(DiskReference, bool)>);
+pub(super) struct PvDiskIndex(WatchIndex<PvDisk>);
+
+/// The entry for one PV in a [`PvDiskIndex`].
+#[derive(Clone)]
+struct PvDisk {
+    disk: DiskReference,
+    /// Whether the PV has the attacher's finalizer.
+    has_finalizer: bool,
+}
 
 impl PvDiskIndex {
     /// Creates an index that the watch of PVs keeps up to date.
@@ -22,18 +30,22 @@ impl PvDiskIndex {
     /// Only the comparison with ListVolumes needs those PVs.
     pub(super) fn watch(
         driver: &Arc<DriverInfo>,
-        compares: bool,
+        includes_unprotected: bool,
         watches: &mut SharedWatches,
     ) -> Self {
         let disks = WatchIndex::default();
-        let (known, ours, driver) = (disks.clone(), attacher_finalizer(driver), Arc::clone(driver));
+        let listener_disks = disks.clone();
+        let finalizer = attacher_finalizer(driver);
+        let driver = Arc::clone(driver);
         watches.pv_listeners.push(Box::new(move |event| {
-            known.update(event, |volume| {
-                let is_protected = volume.finalizers().contains(&ours);
-                let is_kept = (is_protected || compares)
-                    && driver.owner_of_pv(volume) != ObjectOwner::OtherDriver;
-                let disk = is_kept.then(|| DiskReference::from_pv(volume).ok())??;
-                Some((disk, is_protected))
+            listener_disks.update(event, |pv| {
+                let has_finalizer = pv.finalizers().contains(&finalizer);
+                let is_wanted = has_finalizer || includes_unprotected;
+                if !is_wanted || driver.owner_of_pv(pv) == ObjectOwner::OtherDriver {
+                    return None;
+                }
+                let disk = DiskReference::from_pv(pv).ok()?;
+                Some(PvDisk { disk, has_finalizer })
             });
         }));
         Self(disks)
@@ -45,12 +57,12 @@ impl PvDiskIndex {
     }
 
     /// Returns the disk of a PV, or None if the PV is not in the index.
-    pub(super) fn get(&self, pv: &str) -> Option<DiskReference> {
-        self.0.get(pv).map(|(disk, _)| disk)
+    pub(super) fn get(&self, pv_name: &str) -> Option<DiskReference> {
+        self.0.get(pv_name).map(|entry| entry.disk)
     }
 
     /// Returns the disk of a PV, but only if the PV has the attacher's finalizer.
-    pub(super) fn get_if_protected(&self, pv: &str) -> Option<DiskReference> {
-        self.0.get(pv).and_then(|(disk, is_protected)| is_protected.then_some(disk))
+    pub(super) fn get_if_protected(&self, pv_name: &str) -> Option<DiskReference> {
+        self.0.get(pv_name).filter(|entry| entry.has_finalizer).map(|entry| entry.disk)
     }
 }

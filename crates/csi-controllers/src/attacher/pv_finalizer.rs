@@ -25,16 +25,16 @@ const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// Starts the reconciler that removes the attacher's finalizer from deleted PVs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let worker =
-        PvFinalizerReconciler { context: context.clone(), attached: watches.attached_pvs() };
-    let queue = WorkQueue::start(context, watches, Arc::new(worker));
+    let reconciler =
+        PvFinalizerReconciler { context: context.clone(), attached_pvs: watches.attached_pvs() };
+    let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
     queue.wake_pvs_on_detach(watches);
     let driver = Arc::clone(&context.driver);
     watches.pv_listeners.push(Box::new(move |event| match event {
-        Event::Apply(volume) | Event::InitApply(volume) => {
-            queue.on_watch_event(volume, is_blocked_by_attacher_finalizer(volume, &driver));
+        Event::Apply(pv) | Event::InitApply(pv) => {
+            queue.on_watch_event(pv, is_blocked_by_attacher_finalizer(pv, &driver));
         }
-        Event::Delete(volume) => queue.add_or_cancel(ObjectId::from_object(volume), false),
+        Event::Delete(pv) => queue.add_or_cancel(ObjectId::from_object(pv), false),
         Event::Init | Event::InitDone => {}
     }));
 }
@@ -42,13 +42,13 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 /// The reconciler that removes the attacher's finalizer from a deleted PV that is not attached.
 struct PvFinalizerReconciler {
     context: ControllerContext,
-    attached: AttachedPvs,
+    attached_pvs: AttachedPvs,
 }
 
 /// Returns whether a PV is being deleted and still has the attacher's finalizer.
-fn is_blocked_by_attacher_finalizer(volume: &PersistentVolume, driver: &DriverInfo) -> bool {
-    volume.metadata.deletion_timestamp.is_some()
-        && volume.finalizers().contains(&attacher_finalizer(driver))
+fn is_blocked_by_attacher_finalizer(pv: &PersistentVolume, driver: &DriverInfo) -> bool {
+    pv.metadata.deletion_timestamp.is_some()
+        && pv.finalizers().contains(&attacher_finalizer(driver))
 }
 
 impl Reconciler for PvFinalizerReconciler {
@@ -60,35 +60,31 @@ impl Reconciler for PvFinalizerReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, events, .. } = &self.context;
-        if self.attached.is_attached(client, &id.key.name).await? {
-            events.emit_normal(
-                id.object_reference::<PersistentVolume>(&()),
-                "VolumeDelete",
-                "Waiting until the volume is detached",
-            );
+        if self.attached_pvs.is_attached(client, &id.key.name).await? {
+            let pv_ref = id.object_reference::<PersistentVolume>(&());
+            events.emit_normal(pv_ref, "VolumeDelete", "Waiting until the volume is detached");
             return Err(attempts.requeue_after(DETACH_POLL_INTERVAL));
         }
-        // A deletion cannot be taken back, so the PV need not be read. The UID protects a new PV.
+        // The PV does not have to be read, because its deletion cannot be cancelled. The UID in the
+        // patch protects a new PV with the same name.
+        let finalizer = attacher_finalizer(driver);
         let metadata = ObjectMeta {
             name: Some(id.key.name.clone()),
             uid: id.uid.clone(),
-            finalizers: Some(vec![attacher_finalizer(driver)]),
+            finalizers: Some(vec![finalizer.clone()]),
             ..ObjectMeta::default()
         };
-        let volume = PersistentVolume { metadata, ..PersistentVolume::default() };
-        let Err(error) = merge_finalizer(client, &volume, &attacher_finalizer(driver), false).await
-        else {
+        let deleted_pv = PersistentVolume { metadata, ..PersistentVolume::default() };
+        let Err(error) = merge_finalizer(client, &deleted_pv, &finalizer, false).await else {
             return Ok(());
         };
-        let current = Api::<PersistentVolume>::all(client.clone()).get(&id.key.name).await?;
-        if current.metadata.uid == id.uid { Err(error) } else { Ok(()) }
+        // The patch also fails if a new PV has the name now, and then nothing is left to do.
+        let current_pv = Api::<PersistentVolume>::all(client.clone()).get(&id.key.name).await?;
+        if current_pv.metadata.uid == id.uid { Err(error) } else { Ok(()) }
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        self.context.events.emit_warning(
-            id.object_reference::<PersistentVolume>(&()),
-            "VolumeFailedDelete",
-            error,
-        );
+        let pv_ref = id.object_reference::<PersistentVolume>(&());
+        self.context.events.emit_warning(pv_ref, "VolumeFailedDelete", error);
     }
 }
