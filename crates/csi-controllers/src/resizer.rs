@@ -11,11 +11,15 @@ use crate::runtime::shared_watches::SharedWatches;
 
 /// Starts the reconcilers that expand and modify volumes. They run as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let limited = |limit: Option<Duration>| {
-        let driver_client = limit
-            .map_or(context.driver_client.clone(), |it| context.driver_client.with_timeout(it));
-        ControllerContext { driver_client, ..context.clone() }
+    expansion::start(&with_call_timeout(context, context.config.resize_timeout), watches);
+    modification::start(&with_call_timeout(context, context.config.modify_timeout), watches);
+}
+
+/// Returns a copy of a context whose calls to the driver have the given timeout, if there is one.
+fn with_call_timeout(context: &ControllerContext, timeout: Option<Duration>) -> ControllerContext {
+    let driver_client = match timeout {
+        Some(timeout) => context.driver_client.with_timeout(timeout),
+        None => context.driver_client.clone(),
     };
-    expansion::start(&limited(context.config.resize_timeout), watches);
-    modification::start(&limited(context.config.modify_timeout), watches);
+    ControllerContext { driver_client, ..context.clone() }
 }

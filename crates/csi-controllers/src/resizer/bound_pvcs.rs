@@ -27,81 +27,89 @@ pub(super) fn watch_pvcs(
     queue: &WorkQueue,
     needs_work: fn(&PersistentVolumeClaim) -> bool,
 ) {
-    // Not all nodes should read each claim, so each knows the names of its volumes.
-    let own = WatchIndex::<()>::default();
+    // Each node knows the names of its own PVs, so that not every node has to read every PVC.
+    let local_pvs = WatchIndex::<()>::default();
     if context.driver.local_node().is_some() {
-        let (own, queue) = (own.clone(), queue.clone());
+        let local_pvs = local_pvs.clone();
+        let queue = queue.clone();
         watches.pv_listeners.push(Box::new(move |event| {
-            let is_new = own.update(event, |volume| {
-                volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_ref().and(Some(()))
+            let is_new = local_pvs.update(event, |pv| {
+                let claim_ref = pv.spec.as_ref()?.claim_ref.as_ref()?;
+                claim_ref.uid.is_some().then_some(())
             });
-            // The claim may have come first.
-            if let (true, Event::Apply(volume)) = (is_new, event) {
-                bound_pvc_id(volume).into_iter().for_each(|claim| queue.add(claim));
+            // The watch of PVCs may have shown the PVC before this PV was known.
+            if is_new
+                && let Event::Apply(pv) = event
+                && let Some(pvc_id) = bound_pvc_id(pv)
+            {
+                queue.add(pvc_id);
             }
         }));
     }
-    let (driver, queue) = (Arc::clone(&context.driver), queue.clone());
+    let driver = Arc::clone(&context.driver);
+    let queue = queue.clone();
     watches.pvc_listeners.push(Box::new(move |event| match event {
-        Event::Apply(claim) | Event::InitApply(claim) => {
-            let may_be_ours = driver.local_node().is_none()
-                || driver.owner_of_pvc(claim) == Some(ObjectOwner::ThisProcess)
-                || own.get(pv_name(claim)).is_some();
-            queue.on_watch_event(claim, may_be_ours && needs_work(claim));
+        Event::Apply(pvc) | Event::InitApply(pvc) => {
+            let may_be_managed = driver.local_node().is_none()
+                || driver.owner_of_pvc(pvc) == Some(ObjectOwner::ThisProcess)
+                || local_pvs.get(pv_name(pvc)).is_some();
+            queue.on_watch_event(pvc, may_be_managed && needs_work(pvc));
         }
-        Event::Delete(claim) => queue.add_or_cancel(ObjectId::from_object(claim), false),
+        Event::Delete(pvc) => queue.add_or_cancel(ObjectId::from_object(pvc), false),
         Event::Init | Event::InitDone => {}
     }));
 }
 
 /// Returns the ID of the PVC that a PV is bound to, or None if the PV is not bound.
-fn bound_pvc_id(volume: &PersistentVolume) -> Option<ObjectId> {
-    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
-    (volume.status.as_ref()?.phase.as_deref() == Some("Bound")).then(|| claim.into())
+fn bound_pvc_id(pv: &PersistentVolume) -> Option<ObjectId> {
+    let claim_ref = pv.spec.as_ref()?.claim_ref.as_ref()?;
+    let is_bound = pv.status.as_ref()?.phase.as_deref() == Some("Bound");
+    is_bound.then(|| ObjectId::from(claim_ref))
 }
 
 /// Returns the name of a PVC's PV, or an empty string if the PVC names no PV.
-fn pv_name(claim: &PersistentVolumeClaim) -> &str {
-    claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
+fn pv_name(pvc: &PersistentVolumeClaim) -> &str {
+    pvc.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
 }
 
 /// Reads the PV of a PVC. Returns None unless the PV is bound to this PVC and this process manages
 /// the PV.
 pub(super) async fn read_managed_pv(
     context: &ControllerContext,
-    claim: &PersistentVolumeClaim,
+    pvc: &PersistentVolumeClaim,
 ) -> Result<Option<PersistentVolume>, ReconcileError> {
-    if pv_name(claim).is_empty() {
+    let name = pv_name(pvc);
+    if name.is_empty() {
         return Ok(None);
     }
-    let volume = Api::<PersistentVolume>::all(context.client.clone()).get(pv_name(claim)).await?;
-    let bound_to = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    let is_ours = context.driver.owner_of_pv(&volume) == ObjectOwner::ThisProcess
-        && bound_to.is_some_and(|it| it.uid == claim.metadata.uid);
-    Ok(is_ours.then_some(volume))
+    let pv = Api::<PersistentVolume>::all(context.client.clone()).get(name).await?;
+    let claim_ref = pv.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+    let is_bound_to_pvc = claim_ref.is_some_and(|claim_ref| claim_ref.uid == pvc.metadata.uid);
+    let is_managed = context.driver.owner_of_pv(&pv) == ObjectOwner::ThisProcess;
+    Ok((is_managed && is_bound_to_pvc).then_some(pv))
 }
 
 /// Applies a merge patch to a PV. Fails if another PV with the same name has replaced the PV.
 pub(super) async fn patch_pv(
     client: &Client,
-    volume: &PersistentVolume,
+    pv: &PersistentVolume,
     mut patch: Value,
 ) -> Result<(), ReconcileError> {
-    patch["metadata"]["uid"] = json!(volume.metadata.uid);
-    let volumes = Api::<PersistentVolume>::all(client.clone());
-    let saved = volumes.patch(&volume.name_any(), &Patch::Merge(patch)).await;
-    saved.map(drop).map_err(ReconcileError::from_write_error)
+    patch["metadata"]["uid"] = json!(pv.metadata.uid);
+    let pv_api = Api::<PersistentVolume>::all(client.clone());
+    let result = pv_api.patch(&pv.name_any(), &Patch::Merge(patch)).await;
+    result.map(drop).map_err(ReconcileError::from_write_error)
 }
 
 /// Applies a merge patch to the status of a PVC, and returns the updated PVC.
 pub(super) async fn patch_pvc_status(
     client: &Client,
-    claim: &PersistentVolumeClaim,
+    pvc: &PersistentVolumeClaim,
     patch: Value,
 ) -> Result<PersistentVolumeClaim, ReconcileError> {
-    let claims = Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
-    let saved = claims.patch_status(&claim.name_any(), &Patch::Merge(patch)).await;
-    saved.map_err(ReconcileError::from_write_error)
+    let pvc_api = Api::namespaced(client.clone(), &pvc.namespace().unwrap_or_default());
+    let result = pvc_api.patch_status(&pvc.name_any(), &Patch::Merge(patch)).await;
+    result.map_err(ReconcileError::from_write_error)
 }
 
 /// Writes the result of a driver call into the status of a PVC, and retries after each conflict.
@@ -110,13 +118,13 @@ pub(super) async fn patch_pvc_status(
 /// count as still running, and would be repeated although the user now requests something else.
 pub(super) async fn save_call_result(
     client: &Client,
-    claim: &PersistentVolumeClaim,
-    patch: impl Fn(&PersistentVolumeClaim) -> Value,
+    pvc: &PersistentVolumeClaim,
+    build_patch: impl Fn(&PersistentVolumeClaim) -> Value,
 ) -> Result<(), ReconcileError> {
-    let mut result = patch_pvc_status(client, claim, patch(claim)).await;
+    let mut result = patch_pvc_status(client, pvc, build_patch(pvc)).await;
     while let Err(ReconcileError::Conflict) = result {
-        let claim = ObjectId::from_object(claim).read_object(client).await?;
-        result = patch_pvc_status(client, &claim, patch(&claim)).await;
+        let current_pvc = ObjectId::from_object(pvc).read_object(client).await?;
+        result = patch_pvc_status(client, &current_pvc, build_patch(&current_pvc)).await;
     }
     result.map(drop)
 }

@@ -17,6 +17,7 @@ mod free_space;
 mod pvc_status;
 
 use std::sync::{Arc, Once};
+use std::time::Duration;
 
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::{CapacityRange, ControllerExpandVolumeRequest};
@@ -48,15 +49,15 @@ use crate::volumes::{csi_conversion, secrets};
 
 /// Starts the reconciler that expands volumes, and feeds its queue from the watch of PVCs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let expansion = ExpansionReconciler {
+    let reconciler = ExpansionReconciler {
         context: context.clone(),
-        promise: Mutex::default(),
-        refused: Once::new(),
+        reservation_lock: Mutex::default(),
+        forbidden_warning: Once::new(),
     };
-    let queue = WorkQueue::start(context, watches, Arc::new(expansion));
-    bound_pvcs::watch_pvcs(context, watches, &queue, |claim| !needs_no_expansion(claim));
+    let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
+    bound_pvcs::watch_pvcs(context, watches, &queue, |pvc| !needs_no_expansion(pvc));
     if context.driver.local_node().is_some() {
-        // There may be more space now.
+        // Any change to a PV of this node may have freed space for a waiting expansion.
         watches.pv_listeners.push(Box::new(move |_| queue.wake_all()));
     }
 }
@@ -64,16 +65,18 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 /// The reconciler that expands the volume of each PVC that requests a larger size.
 struct ExpansionReconciler {
     context: ControllerContext,
-    /// Held while a claim is promised space, so that no other one is promised the same.
-    promise: Mutex<()>,
-    refused: Once,
+    /// The lock that is held while free space is reserved for a PVC, so that no other PVC gets the
+    /// same space.
+    reservation_lock: Mutex<()>,
+    /// The guard that logs a missing RBAC permission to list pods only once.
+    forbidden_warning: Once,
 }
 
 /// One expansion: a PVC, its PV, and the size that the volume has to reach.
 #[derive(Clone, Copy)]
 struct ExpansionTarget<'a> {
-    claim: &'a PersistentVolumeClaim,
-    volume: &'a PersistentVolume,
+    pvc: &'a PersistentVolumeClaim,
+    pv: &'a PersistentVolume,
     size: &'a Quantity,
 }
 
@@ -86,114 +89,142 @@ impl Reconciler for ExpansionReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, driver_watch, config, .. } = &self.context;
-        let claim = &id.read_object(client).await?;
-        if needs_no_expansion(claim) {
+        let pvc = &id.read_object(client).await?;
+        if needs_no_expansion(pvc) {
             return Ok(());
         }
-        let Some(volume) = &read_managed_pv(&self.context, claim).await? else { return Ok(()) };
-        if volume.annotations().contains_key(PRE_RESIZE_CAPACITY_ANNOTATION)
-            && has_reached_pv_capacity(claim, volume)
+        let Some(pv) = &read_managed_pv(&self.context, pvc).await? else { return Ok(()) };
+        // After the kubelet has finished an expansion, the annotation with the old size is
+        // obsolete.
+        if pv.annotations().contains_key(PRE_RESIZE_CAPACITY_ANNOTATION)
+            && has_reached_pv_capacity(pvc, pv)
         {
-            patch_pv(
-                client,
-                volume,
-                json!({"metadata": {"annotations": {PRE_RESIZE_CAPACITY_ANNOTATION: null}}}),
-            )
-            .await?;
-            self.on_volume_expanded(volume, pv_capacity(volume).unwrap_or(&Quantity::default()));
+            let patch =
+                json!({"metadata": {"annotations": {PRE_RESIZE_CAPACITY_ANNOTATION: null}}});
+            patch_pv(client, pv, patch).await?;
+            self.on_volume_expanded(pv, pv_capacity(pv).unwrap_or(&Quantity::default()));
         }
-        let expands_itself = driver.has_capability(ControllerCapability::ExpandVolume);
-        let Some(size) = next_target_size(claim, volume, expands_itself) else { return Ok(()) };
-        // This fails for the kinds of in-tree volumes that need the original.
-        csi_conversion::csi_source(volume)?;
-        // At once, the kubelet would only refuse it again, and its reason would hardly be seen.
-        let delay = is_refused_by_node(claim, size).then(|| config.max_backoff);
-        let job = ExpansionTarget { claim, volume, size };
-        if expands_itself {
-            attempts.begin_step("expand", &(&id.uid, &size.0, delay))?;
-            attempts.require_step_age(delay.unwrap_or_default())?;
-            driver_watch.check_ready()?;
-            return self.expand_in_driver(job, attempts).await;
+        let has_controller_expansion = driver.has_capability(ControllerCapability::ExpandVolume);
+        let Some(size) = next_target_size(pvc, pv, has_controller_expansion) else { return Ok(()) };
+        // This check fails for the kinds of in-tree PVs that need the upstream sidecar.
+        csi_conversion::csi_source(pv)?;
+        // If the kubelet has rejected this size, an immediate retry would only fail again, and the
+        // user would hardly see the kubelet's reason.
+        let delay = is_refused_by_node(pvc, size).then(|| config.max_backoff);
+        let target = ExpansionTarget { pvc, pv, size };
+        if !has_controller_expansion {
+            return self.reserve_space_for_kubelet(id, target, delay, attempts).await;
         }
-
-        driver_watch.check_ready()?;
-        let _promise = self.promise.lock().await;
-        // Asking is cheap, so a claim that waits for space grows as soon as there is some.
-        let obstacle =
-            free_space::why_volume_cannot_grow(&self.context, claim, volume, size).await?;
-        attempts.begin_step("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
+        attempts.begin_step("expand", &(&id.uid, &size.0, delay))?;
         attempts.require_step_age(delay.unwrap_or_default())?;
-        if let Some(reason) = obstacle {
-            self.save_progress(job, ExpansionProgress::Infeasible(&reason)).await?;
-            attempts.delay_next_attempt(config.max_backoff);
-            return Err(reason.into());
-        }
-        self.record_new_size(ExpansionTarget { claim: &self.record_start(job).await?, ..job }, true)
-            .await
+        driver_watch.check_ready()?;
+        self.expand_in_driver(target, attempts).await
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_warning(about, "VolumeResizeFailed", error);
+        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(pvc_ref, "VolumeResizeFailed", error);
     }
 }
 
 impl ExpansionReconciler {
+    /// Checks that a volume has space to grow, writes the new size into its PV, and leaves the
+    /// expansion to the kubelet. This is for drivers without ControllerExpandVolume.
+    async fn reserve_space_for_kubelet(
+        &self,
+        id: &ObjectId,
+        target: ExpansionTarget<'_>,
+        delay: Option<Duration>,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { driver_watch, config, .. } = &self.context;
+        let ExpansionTarget { pvc, pv, size } = target;
+        driver_watch.check_ready()?;
+        let _reservation_guard = self.reservation_lock.lock().await;
+        // The check is cheap and ignores the backoff, so a waiting volume grows as soon as there is
+        // enough free space.
+        let obstacle = free_space::why_volume_cannot_grow(&self.context, pvc, pv, size).await?;
+        attempts.begin_step("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
+        attempts.require_step_age(delay.unwrap_or_default())?;
+        if let Some(reason) = obstacle {
+            self.save_progress(target, ExpansionProgress::Infeasible(&reason)).await?;
+            attempts.delay_next_attempt(config.max_backoff);
+            return Err(reason.into());
+        }
+        let updated_pvc = self.record_start(target).await?;
+        let needs_node_expansion = true;
+        self.record_new_size(ExpansionTarget { pvc: &updated_pvc, ..target }, needs_node_expansion)
+            .await
+    }
+
     /// Calls ControllerExpandVolume, and records the result in the PV and the PVC.
     async fn expand_in_driver(
         &self,
-        job: ExpansionTarget<'_>,
+        target: ExpansionTarget<'_>,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, driver_client, config, .. } = &self.context;
-        // The code can also mean a passing condition, so the driver is asked again from time to time.
-        let refusal = attempts.recent_driver_error(config.max_backoff);
-        if config.handle_volume_inuse_error && refusal == Some(Code::FailedPrecondition) {
-            self.check_pvc_unused(job.claim).await?;
+        // FAILED_PRECONDITION usually means that the volume is in use, but it can also be a
+        // transient error. The driver is therefore called again when the error is old enough.
+        let recent_error = attempts.recent_driver_error(config.max_backoff);
+        if config.handle_volume_inuse_error && recent_error == Some(Code::FailedPrecondition) {
+            self.check_pvc_unused(target.pvc).await?;
         }
-        let csi = csi_conversion::csi_source(job.volume)?;
-        let required_bytes = quantity_to_bytes(job.size).unwrap_or_default();
+        let csi = csi_conversion::csi_source(target.pv)?;
+        let required_bytes = quantity_to_bytes(target.size).unwrap_or_default();
         let request = ControllerExpandVolumeRequest {
             volume_id: csi.volume_handle.clone(),
             capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-            volume_capability: Some(csi_conversion::volume_capability(job.volume, driver, "")?),
+            volume_capability: Some(csi_conversion::volume_capability(target.pv, driver, "")?),
             secrets: secrets::read_secret(client, csi.controller_expand_secret_ref.as_ref())
                 .await?,
         };
         let has_secret = !request.secrets.is_empty();
-        let job = ExpansionTarget { claim: &self.record_start(job).await?, ..job };
-        let error = match driver_client
-            .call(driver_client.controller().controller_expand_volume(request))
-            .await
-        {
-            Ok(answer) if (1..required_bytes).contains(&answer.capacity_bytes) => {
-                return Box::pin(self.fail_as_too_small(job, answer.capacity_bytes)).await;
+        let updated_pvc = self.record_start(target).await?;
+        let target = ExpansionTarget { pvc: &updated_pvc, ..target };
+        let result =
+            driver_client.call(driver_client.controller().controller_expand_volume(request)).await;
+        let response = match result {
+            Ok(response) => response,
+            Err(error) => {
+                self.record_driver_error(target, &error, has_secret, attempts).await?;
+                return Err(error);
             }
-            Ok(answer) => {
-                // Some drivers report 0.
-                let size = &bytes_to_quantity(answer.capacity_bytes.max(required_bytes));
-                return self
-                    .record_new_size(
-                        ExpansionTarget { size, ..job },
-                        answer.node_expansion_required,
-                    )
-                    .await;
-            }
-            Err(error) => error,
         };
-        match error.grpc_code() {
-            // The driver may still be busy with it.
-            Some(code) if UNKNOWN_OUTCOME_CODES.contains(&code) => {}
-            Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound) => {
-                self.save_progress(job, ExpansionProgress::Infeasible(&error.to_string())).await?;
-                // Some drivers return INVALID_ARGUMENT for a wrong key, which may be corrected soon.
-                if !has_secret || error.grpc_code() != Some(Code::InvalidArgument) {
-                    attempts.delay_next_attempt(config.max_backoff);
-                }
-            }
-            _ => self.save_progress(job, ExpansionProgress::Failed(&error.to_string())).await?,
+        // Some drivers return the size 0, which counts as the requested size.
+        if (1..required_bytes).contains(&response.capacity_bytes) {
+            return Box::pin(self.fail_as_too_small(target, response.capacity_bytes)).await;
         }
-        Err(error)
+        let size = &bytes_to_quantity(response.capacity_bytes.max(required_bytes));
+        self.record_new_size(ExpansionTarget { size, ..target }, response.node_expansion_required)
+            .await
+    }
+
+    /// Writes a final error of ControllerExpandVolume into the PVC's status, and delays the next
+    /// attempt if the expansion is infeasible.
+    async fn record_driver_error(
+        &self,
+        target: ExpansionTarget<'_>,
+        error: &ReconcileError,
+        has_secret: bool,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        match error.grpc_code() {
+            // The status stays in progress, because the driver may still be expanding the volume.
+            Some(code) if UNKNOWN_OUTCOME_CODES.contains(&code) => Ok(()),
+            Some(code @ (Code::InvalidArgument | Code::OutOfRange | Code::NotFound)) => {
+                self.save_progress(target, ExpansionProgress::Infeasible(&error.to_string()))
+                    .await?;
+                // Some drivers return INVALID_ARGUMENT for a wrong key in the Secret, which the
+                // operator may correct soon.
+                let may_be_wrong_secret = has_secret && code == Code::InvalidArgument;
+                if !may_be_wrong_secret {
+                    attempts.delay_next_attempt(self.context.config.max_backoff);
+                }
+                Ok(())
+            }
+            _ => self.save_progress(target, ExpansionProgress::Failed(&error.to_string())).await,
+        }
     }
 
     /// Fails an expansion because the driver has returned less than the requested size.
@@ -202,51 +233,51 @@ impl ExpansionReconciler {
     /// request to that size. A PV that is larger than the returned size is corrected.
     async fn fail_as_too_small(
         &self,
-        job: ExpansionTarget<'_>,
+        target: ExpansionTarget<'_>,
         reported_bytes: i64,
     ) -> Result<(), ReconcileError> {
-        let reported = bytes_to_quantity(reported_bytes);
-        if pv_capacity(job.volume).and_then(quantity_to_bytes) > Some(reported_bytes) {
-            let change = json!({"spec": {"capacity": {"storage": reported}}});
-            patch_pv(&self.context.client, job.volume, change).await?;
+        let reported_size = bytes_to_quantity(reported_bytes);
+        if pv_capacity(target.pv).and_then(quantity_to_bytes) > Some(reported_bytes) {
+            let patch = json!({"spec": {"capacity": {"storage": reported_size}}});
+            patch_pv(&self.context.client, target.pv, patch).await?;
         }
         let reason = format!(
             "expected a volume of {}, but the driver reports {} after the expansion",
-            job.size.0, reported.0
+            target.size.0, reported_size.0
         );
-        self.save_progress(job, ExpansionProgress::Failed(&reason)).await?;
+        self.save_progress(target, ExpansionProgress::Failed(&reason)).await?;
         Err(reason.into())
     }
 
     /// Checks that no pod uses a PVC. The check passes if the RBAC permissions forbid listing pods.
-    async fn check_pvc_unused(&self, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
-        // The code that reads a whole Pod would make the program much larger.
-        let (client, namespace) =
-            (self.context.client.clone(), claim.namespace().unwrap_or_default());
-        let pods = Api::<DynamicObject>::namespaced_with(
-            client,
-            &namespace,
+    async fn check_pvc_unused(&self, pvc: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
+        // The pods are read as dynamic objects, because the code that parses a whole Pod would make
+        // the binary much larger.
+        let pod_api = Api::<DynamicObject>::namespaced_with(
+            self.context.client.clone(),
+            &pvc.namespace().unwrap_or_default(),
             &ApiResource::erase::<Pod>(&()),
         );
-        let mut user = None;
-        let listed = pagination::for_each_object(&pods, ListParams::default(), |pod| {
-            if is_used_by_pod(claim, &pod) {
-                user = pod.metadata.name;
+        let mut using_pod = None;
+        let list_result = pagination::for_each_object(&pod_api, ListParams::default(), |pod| {
+            if is_used_by_pod(pvc, &pod) {
+                using_pod = pod.metadata.name;
             }
-        });
-        match listed.await.map_err(ReconcileError::from) {
-            // Then the driver has to say it again.
+        })
+        .await;
+        match list_result.map_err(ReconcileError::from) {
+            Ok(()) => {}
+            // The driver is called again, and rejects the expansion if the volume is still in use.
             Err(error @ ReconcileError::Forbidden(_)) => {
-                self.refused.call_once(|| {
+                self.forbidden_warning.call_once(|| {
                     tracing::warn!("cannot apply --handle-volume-inuse-error: {error}");
                 });
             }
-            result => result?,
+            Err(error) => return Err(error),
         }
-        user.map_or(Ok(()), |pod| {
-            let refusal = "the driver has refused to expand the volume (FAILED_PRECONDITION)";
-            Err(format!("{refusal}; retrying only rarely while pod {pod} uses it").into())
-        })
+        let Some(pod_name) = using_pod else { return Ok(()) };
+        let refusal = "the driver has refused to expand the volume (FAILED_PRECONDITION)";
+        Err(format!("{refusal}; retrying only rarely while pod {pod_name} uses it").into())
     }
 
     /// Marks the expansion as in progress in the PVC's status, and returns the updated PVC.
@@ -254,50 +285,43 @@ impl ExpansionReconciler {
     /// Fails if the PVC has changed since it was read, because it may now request another size.
     async fn record_start(
         &self,
-        job: ExpansionTarget<'_>,
+        target: ExpansionTarget<'_>,
     ) -> Result<PersistentVolumeClaim, ReconcileError> {
         let ControllerContext { client, events, .. } = &self.context;
-        let claim = patch_pvc_status(
-            client,
-            job.claim,
-            expansion_patch(job.claim, job.size, ExpansionProgress::Begun),
-        )
-        .await?;
-        let note = format!("Expanding volume {}", job.volume.name_any());
-        events.emit_normal(claim.object_ref(&()), "Resizing", &note);
-        Ok(claim)
+        let patch = expansion_patch(target.pvc, target.size, ExpansionProgress::Begun);
+        let updated_pvc = patch_pvc_status(client, target.pvc, patch).await?;
+        let message = format!("Expanding volume {}", target.pv.name_any());
+        events.emit_normal(updated_pvc.object_ref(&()), "Resizing", &message);
+        Ok(updated_pvc)
     }
 
     /// Writes the new size into the PV, and marks the PVC as waiting for the kubelet or as
     /// finished.
     async fn record_new_size(
         &self,
-        job: ExpansionTarget<'_>,
-        needs_node: bool,
+        target: ExpansionTarget<'_>,
+        needs_node_expansion: bool,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, events, config, .. } = &self.context;
-        let ExpansionTarget { claim, volume, size } = job;
-        let mut change = json!({"spec": {"capacity": {"storage": size}}});
-        if needs_node && config.features.annotate_resize {
-            change["metadata"]["annotations"] =
-                json!({PRE_RESIZE_CAPACITY_ANNOTATION: actual_size(claim)});
+        let ExpansionTarget { pvc, pv, size } = target;
+        let mut pv_patch = json!({"spec": {"capacity": {"storage": size}}});
+        if needs_node_expansion && config.features.annotate_resize {
+            pv_patch["metadata"]["annotations"] =
+                json!({PRE_RESIZE_CAPACITY_ANNOTATION: actual_size(pvc)});
         }
-        patch_pv(client, volume, change).await?;
-        if needs_node {
-            // After a conflict, the kubelet may have done its part already.
-            patch_pvc_status(
-                client,
-                claim,
-                expansion_patch(claim, size, ExpansionProgress::NodePending),
-            )
-            .await?;
-            let note = "The kubelet has to expand the volume on the node";
-            events.emit_normal(claim.object_ref(&()), "FileSystemResizeRequired", note);
+        patch_pv(client, pv, pv_patch).await?;
+        if needs_node_expansion {
+            // This patch is not repeated after a conflict, because the kubelet may have finished
+            // the expansion already.
+            let pvc_patch = expansion_patch(pvc, size, ExpansionProgress::NodePending);
+            patch_pvc_status(client, pvc, pvc_patch).await?;
+            let message = "The kubelet has to expand the volume on the node";
+            events.emit_normal(pvc.object_ref(&()), "FileSystemResizeRequired", message);
         } else {
-            self.save_progress(job, ExpansionProgress::Finished).await?;
-            let note = format!("Expanded volume {} to {}", volume.name_any(), size.0);
-            events.emit_normal(claim.object_ref(&()), "VolumeResizeSuccessful", &note);
-            self.on_volume_expanded(volume, size);
+            self.save_progress(target, ExpansionProgress::Finished).await?;
+            let message = format!("Expanded volume {} to {}", pv.name_any(), size.0);
+            events.emit_normal(pvc.object_ref(&()), "VolumeResizeSuccessful", &message);
+            self.on_volume_expanded(pv, size);
         }
         Ok(())
     }
@@ -305,18 +329,16 @@ impl ExpansionReconciler {
     /// Writes the progress of an expansion into the PVC's status, even if the PVC has changed.
     async fn save_progress(
         &self,
-        job: ExpansionTarget<'_>,
+        target: ExpansionTarget<'_>,
         progress: ExpansionProgress<'_>,
     ) -> Result<(), ReconcileError> {
-        save_call_result(&self.context.client, job.claim, |claim| {
-            expansion_patch(claim, job.size, progress)
-        })
-        .await
+        let build_patch = |pvc: &PersistentVolumeClaim| expansion_patch(pvc, target.size, progress);
+        save_call_result(&self.context.client, target.pvc, build_patch).await
     }
 
     /// Logs a finished expansion, and tells the capacity publisher that the free space has changed.
-    fn on_volume_expanded(&self, volume: &PersistentVolume, size: &Quantity) {
-        tracing::info!(volume = volume.name_any(), size = size.0, "volume expanded");
-        self.context.capacity_changes.add(CapacityChange::from_pv(volume));
+    fn on_volume_expanded(&self, pv: &PersistentVolume, size: &Quantity) {
+        tracing::info!(volume = pv.name_any(), size = size.0, "volume expanded");
+        self.context.capacity_changes.add(CapacityChange::from_pv(pv));
     }
 }

@@ -28,14 +28,10 @@ use crate::volumes::{attributes_class, csi_conversion, secrets};
 
 /// Starts the reconciler that modifies volumes, and feeds its queue from the watch of PVCs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let queue = WorkQueue::start(
-        context,
-        watches,
-        Arc::new(ModificationReconciler { context: context.clone() }),
-    );
-    bound_pvcs::watch_pvcs(context, watches, &queue, |claim| {
-        next_step(claim) != ModificationStep::Nothing
-    });
+    let reconciler = ModificationReconciler { context: context.clone() };
+    let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
+    let needs_work = |pvc: &PersistentVolumeClaim| next_step(pvc) != ModificationStep::Nothing;
+    bound_pvcs::watch_pvcs(context, watches, &queue, needs_work);
 }
 
 /// The reconciler that applies each PVC's VolumeAttributesClass to its volume.
@@ -52,40 +48,33 @@ impl Reconciler for ModificationReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, events, config, driver_watch, .. } = &self.context;
-        let claim = id.read_object(client).await?;
-        let step = next_step(&claim);
+        let pvc = id.read_object(client).await?;
+        let step = next_step(&pvc);
         if step == ModificationStep::Nothing {
             return Ok(());
         }
-        let Some(volume) = read_managed_pv(&self.context, &claim).await? else { return Ok(()) };
+        let Some(pv) = read_managed_pv(&self.context, &pvc).await? else { return Ok(()) };
         if !config.features.attributes_classes {
             return Err("the feature gate VolumeAttributesClass of the resizer is off".into());
         }
-        if let ModificationStep::Change(class) = step {
-            if volume.spec.as_ref().is_some_and(|spec| spec.csi.is_none()) {
+        if let ModificationStep::Change(class_name) = step {
+            if pv.spec.as_ref().is_some_and(|spec| spec.csi.is_none()) {
                 return Err("an in-tree volume cannot have a VolumeAttributesClass".into());
             }
-            attempts.begin_step("modify", &(&id.uid, class))?;
+            attempts.begin_step("modify", &(&id.uid, class_name))?;
             driver_watch.check_ready()?;
-            return self.modify_volume(&claim, &volume, class, attempts).await;
+            return self.modify_volume(&pvc, &pv, class_name, attempts).await;
         }
-        patch_pvc_status(
-            client,
-            &claim,
-            modification_patch(&claim, "", ModificationProgress::Cancelled),
-        )
-        .await?;
-        events.emit_normal(
-            claim.object_ref(&()),
-            "VolumeModifyCancelled",
-            "The volume keeps its attributes",
-        );
+        let patch = modification_patch(&pvc, "", ModificationProgress::Cancelled);
+        patch_pvc_status(client, &pvc, patch).await?;
+        let message = "The volume keeps its attributes";
+        events.emit_normal(pvc.object_ref(&()), "VolumeModifyCancelled", message);
         Ok(())
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let about = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_warning(about, "VolumeModifyFailed", error);
+        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
+        self.context.events.emit_warning(pvc_ref, "VolumeModifyFailed", error);
     }
 }
 
@@ -94,67 +83,86 @@ impl ModificationReconciler {
     /// result in the PV and the PVC.
     async fn modify_volume(
         &self,
-        claim: &PersistentVolumeClaim,
-        volume: &PersistentVolume,
-        class: &str,
+        pvc: &PersistentVolumeClaim,
+        pv: &PersistentVolume,
+        class_name: &str,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, driver_client, events, config, .. } = &self.context;
-        let (about, name) = (claim.object_ref(&()), volume.name_any());
-        let parameters =
-            attributes_class::read_attributes_class_parameters(client, driver, class).await;
-        if let Err(ReconcileError::Failed(_) | ReconcileError::MissingApi(_)) = parameters {
-            patch_pvc_status(
-                client,
-                claim,
-                modification_patch(claim, class, ModificationProgress::Pending),
-            )
-            .await?;
-        }
-        let names = extra_metadata_parameters(&ObjectKey::from_object(claim), &name);
-        let names = names.into_iter().filter(|_| config.extra_modify_metadata);
-        let mutable_parameters = parameters?.into_iter().chain(names).collect();
-        let csi = csi_conversion::csi_source(volume)?.into_owned();
-        // Older PVs lack the annotations, and their drivers expect the secret for expansion.
-        let secret = secrets::secret_ref_from_annotations(volume, MODIFY_SECRET_ANNOTATIONS)
-            .or(csi.controller_expand_secret_ref);
-        let secrets = secrets::read_secret(client, secret.as_ref()).await?;
-        let has_secret = !secrets.is_empty();
-        let volume_id = csi.volume_handle;
-        let request = ControllerModifyVolumeRequest { volume_id, secrets, mutable_parameters };
+        let ControllerContext { client, driver_client, events, config, .. } = &self.context;
+        let pvc_ref = pvc.object_ref(&());
+        let pv_name = pv.name_any();
+        let request = self.build_modify_request(pvc, pv, class_name).await?;
+        let has_secret = !request.secrets.is_empty();
 
-        let claim = &patch_pvc_status(
-            client,
-            claim,
-            modification_patch(claim, class, ModificationProgress::Begun),
-        )
-        .await?;
-        let note = format!("Changing volume {name} to VolumeAttributesClass {class}");
-        events.emit_normal(about.clone(), "VolumeModify", &note);
-        let answer =
+        let begun_patch = modification_patch(pvc, class_name, ModificationProgress::Begun);
+        let pvc = &patch_pvc_status(client, pvc, begun_patch).await?;
+        let message = format!("Changing volume {pv_name} to VolumeAttributesClass {class_name}");
+        events.emit_normal(pvc_ref.clone(), "VolumeModify", &message);
+        let result =
             driver_client.call(driver_client.controller().controller_modify_volume(request)).await;
-        if let Err(ReconcileError::Driver(code, message)) = &answer {
-            let status = Status::new(*code, message);
-            save_call_result(client, claim, |claim| {
-                modification_patch(claim, class, ModificationProgress::Failed(&status))
-            })
-            .await?;
-            // Some drivers return this code for a wrong key, which may be corrected soon.
+        if let Err(ReconcileError::Driver(code, error_message)) = &result {
+            let status = Status::new(*code, error_message);
+            self.save_progress(pvc, class_name, ModificationProgress::Failed(&status)).await?;
+            // Retries are rare until the user names another class. If there is a Secret, the normal
+            // backoff applies, because some drivers return this code for a wrong key in the Secret.
             if *code == Code::InvalidArgument && !has_secret {
-                // Until the user names another class
                 attempts.delay_next_attempt(config.max_backoff);
             }
         }
-        answer?;
-        // In the other order, a crash in between would leave the PersistentVolume as it was.
-        patch_pv(client, volume, json!({"spec": {"volumeAttributesClassName": class}})).await?;
-        save_call_result(client, claim, |claim| {
-            modification_patch(claim, class, ModificationProgress::Finished)
-        })
-        .await?;
-        tracing::info!(volume = name, class, "volume changed");
-        let note = format!("Volume {name} has VolumeAttributesClass {class} now");
-        events.emit_normal(about, "VolumeModifySuccessful", &note);
+        result?;
+
+        // The PV is updated first. In the other order, a crash between the two writes would leave
+        // the old class in the PV forever.
+        patch_pv(client, pv, json!({"spec": {"volumeAttributesClassName": class_name}})).await?;
+        self.save_progress(pvc, class_name, ModificationProgress::Finished).await?;
+        tracing::info!(volume = pv_name, class = class_name, "volume changed");
+        let message = format!("Volume {pv_name} has VolumeAttributesClass {class_name} now");
+        events.emit_normal(pvc_ref, "VolumeModifySuccessful", &message);
         Ok(())
+    }
+
+    /// Builds the ControllerModifyVolume request from the VolumeAttributesClass and the Secret.
+    ///
+    /// If the class cannot be used, this marks the modification as `Pending` in the PVC and fails.
+    async fn build_modify_request(
+        &self,
+        pvc: &PersistentVolumeClaim,
+        pv: &PersistentVolume,
+        class_name: &str,
+    ) -> Result<ControllerModifyVolumeRequest, ReconcileError> {
+        let ControllerContext { client, driver, config, .. } = &self.context;
+        let class_parameters =
+            attributes_class::read_attributes_class_parameters(client, driver, class_name).await;
+        if let Err(ReconcileError::Failed(_) | ReconcileError::MissingApi(_)) = class_parameters {
+            let patch = modification_patch(pvc, class_name, ModificationProgress::Pending);
+            patch_pvc_status(client, pvc, patch).await?;
+        }
+        let mut parameters = class_parameters?;
+        if config.extra_modify_metadata {
+            let pvc_key = ObjectKey::from_object(pvc);
+            parameters.extend(extra_metadata_parameters(&pvc_key, &pv.name_any()));
+        }
+        let csi = csi_conversion::csi_source(pv)?.into_owned();
+        // Older PVs lack the annotations, and their drivers expect the Secret for expansion.
+        let secret_ref = secrets::secret_ref_from_annotations(pv, MODIFY_SECRET_ANNOTATIONS)
+            .or(csi.controller_expand_secret_ref);
+        let secrets = secrets::read_secret(client, secret_ref.as_ref()).await?;
+        Ok(ControllerModifyVolumeRequest {
+            volume_id: csi.volume_handle,
+            secrets,
+            mutable_parameters: parameters.into_iter().collect(),
+        })
+    }
+
+    /// Writes the progress of a modification into the PVC's status, even if the PVC has changed.
+    async fn save_progress(
+        &self,
+        pvc: &PersistentVolumeClaim,
+        class_name: &str,
+        progress: ModificationProgress<'_>,
+    ) -> Result<(), ReconcileError> {
+        let build_patch =
+            |pvc: &PersistentVolumeClaim| modification_patch(pvc, class_name, progress);
+        save_call_result(&self.context.client, pvc, build_patch).await
     }
 }

@@ -24,62 +24,69 @@ use crate::runtime::context::ControllerContext;
 /// expansions on the node does not count as free.
 pub(super) async fn why_volume_cannot_grow(
     context: &ControllerContext,
-    claim: &PersistentVolumeClaim,
-    volume: &PersistentVolume,
+    pvc: &PersistentVolumeClaim,
+    pv: &PersistentVolume,
     size: &Quantity,
 ) -> Result<Option<String>, ReconcileError> {
     let ControllerContext { client, driver, driver_client, .. } = context;
-    let request = NodeGetCapabilitiesRequest {};
-    let answer = driver_client.call(driver_client.node().node_get_capabilities(request)).await?;
-    let mut all = answer.capabilities.iter().filter_map(|capability| capability.r#type);
-    if !all.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume) {
+    if !has_node_expansion(context).await? {
         return Ok(Some("the driver cannot expand volumes".to_owned()));
     }
-    let Some(node) =
-        driver.local_node().filter(|_| driver.has_capability(ControllerCapability::GetCapacity))
-    else {
+    let Some(node) = driver.local_node() else { return Ok(None) };
+    if !driver.has_capability(ControllerCapability::GetCapacity) {
         return Ok(None);
-    };
-    let class = match volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref()) {
+    }
+    let class = match pv.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref()) {
         Some(name) if !name.is_empty() => {
             Api::<StorageClass>::all(client.clone()).get_opt(name).await?
         }
         _ => None,
     };
-    let labels = ListParams::default().labels(&driver.ownership_selector());
-    let volumes = Api::<PersistentVolume>::all(client.clone()).list(&labels).await?.items;
-    let answer = driver_client
+    let query = ListParams::default().labels(&driver.ownership_selector());
+    let local_pvs = Api::<PersistentVolume>::all(client.clone()).list(&query).await?.items;
+    let capacity = driver_client
         .get_class_capacity(&class.unwrap_or_default(), driver.local_topology())
         .await?;
-    // The volume may be elsewhere than new ones of its class, as in a renamed pool. The kubelet finds out.
-    if answer.no_capacity_reason.is_some() {
+    // The volume may be in another location than new volumes of its StorageClass, for example after
+    // a pool was renamed. The kubelet will find out whether the volume can grow.
+    if capacity.no_capacity_reason.is_some() {
         return Ok(None);
     }
-    let mut free = answer.max_volume_size();
-    for other in volumes.iter().filter(|it| it.metadata.uid != volume.metadata.uid) {
-        free -= reserved_bytes(client, other).await?;
+    let mut free_bytes = capacity.max_volume_size();
+    for other_pv in local_pvs.iter().filter(|other_pv| other_pv.metadata.uid != pv.metadata.uid) {
+        free_bytes -= reserved_bytes(client, other_pv).await?;
     }
-    let actual = actual_size(claim).and_then(quantity_to_bytes).unwrap_or_default();
-    let needed = quantity_to_bytes(size).unwrap_or(i64::MAX) - actual;
-    if needed <= free {
+    let actual_bytes = actual_size(pvc).and_then(quantity_to_bytes).unwrap_or_default();
+    let needed_bytes = quantity_to_bytes(size).unwrap_or(i64::MAX) - actual_bytes;
+    if needed_bytes <= free_bytes {
         return Ok(None);
     }
-    let [needed, free] = [needed, free.max(0) >> 20 << 20].map(|bytes| bytes_to_quantity(bytes).0);
+    let needed = bytes_to_quantity(needed_bytes).0;
+    // The message shows the free space rounded down to whole MiB.
+    let free = bytes_to_quantity(free_bytes.max(0) >> 20 << 20).0;
     Ok(Some(format!("{needed} more needed, but only {free} free on {}", node.name)))
+}
+
+/// Calls NodeGetCapabilities, and returns whether the driver supports NodeExpandVolume.
+async fn has_node_expansion(context: &ControllerContext) -> Result<bool, ReconcileError> {
+    let driver_client = &context.driver_client;
+    let request = NodeGetCapabilitiesRequest {};
+    let response = driver_client.call(driver_client.node().node_get_capabilities(request)).await?;
+    let mut capabilities = response.capabilities.iter().filter_map(|capability| capability.r#type);
+    Ok(capabilities.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume))
 }
 
 /// Returns the number of bytes by which a volume will still grow, because its PV already has a new
 /// size and the kubelet has not expanded the volume yet.
-async fn reserved_bytes(client: &Client, volume: &PersistentVolume) -> Result<i64, ReconcileError> {
-    let old = volume
-        .annotations()
-        .get(PRE_RESIZE_CAPACITY_ANNOTATION)
-        .and_then(|size| quantity_to_bytes(&Quantity(size.clone())));
-    let new = pv_capacity(volume).and_then(quantity_to_bytes);
-    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    let (Some(old), Some(new), Some(claim)) = (old, new, claim) else { return Ok(0) };
-    match ObjectId::from(claim).read_object(client).await {
-        Ok(claim) if !has_reached_pv_capacity(&claim, volume) => Ok((new - old).max(0)),
+async fn reserved_bytes(client: &Client, pv: &PersistentVolume) -> Result<i64, ReconcileError> {
+    let Some(old_size) = pv.annotations().get(PRE_RESIZE_CAPACITY_ANNOTATION) else { return Ok(0) };
+    let Some(old_bytes) = quantity_to_bytes(&Quantity(old_size.clone())) else { return Ok(0) };
+    let Some(new_bytes) = pv_capacity(pv).and_then(quantity_to_bytes) else { return Ok(0) };
+    let Some(claim_ref) = pv.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else {
+        return Ok(0);
+    };
+    match ObjectId::from(claim_ref).read_object(client).await {
+        Ok(pvc) if !has_reached_pv_capacity(&pvc, pv) => Ok((new_bytes - old_bytes).max(0)),
         Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(0),
         Err(error) => Err(error),
     }

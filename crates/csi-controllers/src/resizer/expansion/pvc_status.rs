@@ -45,72 +45,69 @@ pub(super) enum ExpansionProgress<'a> {
 }
 
 /// Returns the size that a PVC requests in its spec.
-pub(super) fn requested_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
-    claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE_RESOURCE)
+pub(super) fn requested_size(pvc: &PersistentVolumeClaim) -> Option<&Quantity> {
+    pvc.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// Returns the size that a PVC's volume really has, from `status.capacity`.
-pub(super) fn actual_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
-    claim.status.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
+pub(super) fn actual_size(pvc: &PersistentVolumeClaim) -> Option<&Quantity> {
+    pvc.status.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// Returns the target size of a PVC's latest expansion, from `status.allocatedResources`.
-fn allocated_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
-    claim.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE_RESOURCE)
+fn allocated_size(pvc: &PersistentVolumeClaim) -> Option<&Quantity> {
+    pvc.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// Returns whether the resizer can ignore a PVC, because the PVC has no volume yet or has never
 /// requested more than its actual size.
-pub(super) fn needs_no_expansion(claim: &PersistentVolumeClaim) -> bool {
-    let Some(actual) = actual_size(claim).and_then(quantity_to_bytes) else { return true };
-    requested_size(claim).and_then(quantity_to_bytes) <= Some(actual)
-        && allocated_size(claim).is_none()
+pub(super) fn needs_no_expansion(pvc: &PersistentVolumeClaim) -> bool {
+    let Some(actual_bytes) = actual_size(pvc).and_then(quantity_to_bytes) else { return true };
+    let requested_bytes = requested_size(pvc).and_then(quantity_to_bytes);
+    requested_bytes <= Some(actual_bytes) && allocated_size(pvc).is_none()
 }
 
 /// Returns the size in the spec of a PV.
-pub(super) fn pv_capacity(volume: &PersistentVolume) -> Option<&Quantity> {
-    volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
+pub(super) fn pv_capacity(pv: &PersistentVolume) -> Option<&Quantity> {
+    pv.spec.as_ref()?.capacity.as_ref()?.get(STORAGE_RESOURCE)
 }
 
 /// Returns whether a PVC's actual size has reached the size of its PV, which means that the kubelet
 /// has finished the expansion.
-pub(super) fn has_reached_pv_capacity(
-    claim: &PersistentVolumeClaim,
-    volume: &PersistentVolume,
-) -> bool {
-    actual_size(claim).and_then(quantity_to_bytes)
-        >= pv_capacity(volume).and_then(quantity_to_bytes)
+pub(super) fn has_reached_pv_capacity(pvc: &PersistentVolumeClaim, pv: &PersistentVolume) -> bool {
+    actual_size(pvc).and_then(quantity_to_bytes) >= pv_capacity(pv).and_then(quantity_to_bytes)
 }
 
 /// Returns the state of a PVC's expansion from `status.allocatedResourceStatuses`, such as
 /// `NodeResizePending`.
-fn resize_status(claim: &PersistentVolumeClaim) -> Option<&str> {
-    Some(claim.status.as_ref()?.allocated_resource_statuses.as_ref()?.get(STORAGE_RESOURCE)?)
+fn resize_status(pvc: &PersistentVolumeClaim) -> Option<&str> {
+    Some(pvc.status.as_ref()?.allocated_resource_statuses.as_ref()?.get(STORAGE_RESOURCE)?)
 }
 
 /// Returns whether `size` is the target size of a PVC's latest expansion.
-fn is_allocated_size(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
-    allocated_size(claim).and_then(quantity_to_bytes) == quantity_to_bytes(size)
+fn is_allocated_size(pvc: &PersistentVolumeClaim, size: &Quantity) -> bool {
+    allocated_size(pvc).and_then(quantity_to_bytes) == quantity_to_bytes(size)
 }
 
 /// Returns whether the kubelet has marked the expansion of a PVC to `size` as infeasible.
-pub(super) fn is_refused_by_node(claim: &PersistentVolumeClaim, size: &Quantity) -> bool {
-    resize_status(claim) == Some("NodeResizeInfeasible") && is_allocated_size(claim, size)
+pub(super) fn is_refused_by_node(pvc: &PersistentVolumeClaim, size: &Quantity) -> bool {
+    resize_status(pvc) == Some("NodeResizeInfeasible") && is_allocated_size(pvc, size)
 }
 
 /// Returns whether a pod in the PVC's namespace uses the PVC, has a node, and has not terminated.
-pub(super) fn is_used_by_pod(claim: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
-    let (spec, phase) = (&pod.data["spec"], &pod.data["status"]["phase"]);
-    let is_claim = |volume: &Value| {
-        let generated =
+pub(super) fn is_used_by_pod(pvc: &PersistentVolumeClaim, pod: &DynamicObject) -> bool {
+    let spec = &pod.data["spec"];
+    let phase = &pod.data["status"]["phase"];
+    let refers_to_pvc = |volume: &Value| {
+        let ephemeral_pvc_name =
             format!("{}-{}", pod.name_any(), volume["name"].as_str().unwrap_or_default());
-        volume["persistentVolumeClaim"]["claimName"] == claim.name_any()
-            || (volume["ephemeral"].is_object() && generated == claim.name_any())
+        volume["persistentVolumeClaim"]["claimName"] == pvc.name_any()
+            || (volume["ephemeral"].is_object() && ephemeral_pvc_name == pvc.name_any())
     };
     spec["nodeName"].is_string()
         && phase != "Succeeded"
         && phase != "Failed"
-        && spec["volumes"].as_array().is_some_and(|volumes| volumes.iter().any(is_claim))
+        && spec["volumes"].as_array().is_some_and(|volumes| volumes.iter().any(refers_to_pvc))
 }
 
 /// Returns the size to which a PVC's volume has to be expanded now.
@@ -120,48 +117,54 @@ pub(super) fn is_used_by_pod(claim: &PersistentVolumeClaim, pod: &DynamicObject)
 /// A driver with ControllerExpandVolume may still be working on an earlier size, which has to be
 /// finished first. With other drivers, nothing begins before the PV has its new size.
 pub(super) fn next_target_size<'a>(
-    claim: &'a PersistentVolumeClaim,
-    volume: &PersistentVolume,
-    expands_itself: bool,
+    pvc: &'a PersistentVolumeClaim,
+    pv: &PersistentVolume,
+    has_controller_expansion: bool,
 ) -> Option<&'a Quantity> {
-    let status = claim.status.as_ref()?;
-    let asked = requested_size(claim)?;
-    if status.phase.as_deref() != Some("Bound")
-        || quantity_to_bytes(asked)? <= quantity_to_bytes(actual_size(claim)?)?
-    {
+    if pvc.status.as_ref()?.phase.as_deref() != Some("Bound") {
         return None;
     }
-    let promised = quantity_to_bytes(pv_capacity(volume)?)?;
-    let is_promised = promised >= quantity_to_bytes(asked)?;
-    let begun = allocated_size(claim).unwrap_or(asked);
-    let has = |condition| pvc_conditions::find_true_condition(claim, condition).is_some();
-    let size = match resize_status(claim) {
-        Some("NodeResizePending" | "NodeResizeInProgress") => {
-            return Some(begun)
-                .filter(|size| !is_promised && quantity_to_bytes(size) > Some(promised));
-        }
-        // API servers before 1.32 do not store the state.
-        None if is_promised && has(FILESYSTEM_PENDING_CONDITION) => return None,
-        _ if !expands_itself => asked,
-        Some("NodeResizeInfeasible") => begun,
-        Some("ControllerResizeInProgress") if !has(RESIZE_ERROR_CONDITION) => begun,
-        _ if is_promised => begun,
-        _ => asked,
-    };
-    Some(size)
+    let requested = requested_size(pvc)?;
+    let requested_bytes = quantity_to_bytes(requested)?;
+    if requested_bytes <= quantity_to_bytes(actual_size(pvc)?)? {
+        return None;
+    }
+    let pv_bytes = quantity_to_bytes(pv_capacity(pv)?)?;
+    let is_pv_large_enough = pv_bytes >= requested_bytes;
+    let last_target = allocated_size(pvc).unwrap_or(requested);
+    let has_condition = |type_| pvc_conditions::find_true_condition(pvc, type_).is_some();
+    let status = resize_status(pvc);
+
+    if matches!(status, Some("NodeResizePending" | "NodeResizeInProgress")) {
+        let pv_lacks_last_target = quantity_to_bytes(last_target) > Some(pv_bytes);
+        return (!is_pv_large_enough && pv_lacks_last_target).then_some(last_target);
+    }
+    // API servers before 1.32 do not store the resize status, so only the condition shows that the
+    // kubelet has to continue.
+    if status.is_none() && is_pv_large_enough && has_condition(FILESYSTEM_PENDING_CONDITION) {
+        return None;
+    }
+    if !has_controller_expansion {
+        return Some(requested);
+    }
+    let driver_may_be_busy =
+        status == Some("ControllerResizeInProgress") && !has_condition(RESIZE_ERROR_CONDITION);
+    let must_finish_last_target =
+        status == Some("NodeResizeInfeasible") || driver_may_be_busy || is_pv_large_enough;
+    Some(if must_finish_last_target { last_target } else { requested })
 }
 
 /// Builds the merge patch that writes the progress of an expansion into a PVC's status.
 ///
 /// The patch contains the PVC's resource version, so it fails if the PVC has changed since.
 pub(super) fn expansion_patch(
-    claim: &PersistentVolumeClaim,
+    pvc: &PersistentVolumeClaim,
     size: &Quantity,
     progress: ExpansionProgress<'_>,
 ) -> Value {
     let condition = |type_, message| PvcCondition { type_, reason: None, message };
     let resizing = || condition(RESIZING_CONDITION, None);
-    let (state, new) = match progress {
+    let (new_resize_status, new_conditions) = match progress {
         ExpansionProgress::Begun => (Some("ControllerResizeInProgress"), vec![resizing()]),
         ExpansionProgress::Failed(reason) => (
             Some("ControllerResizeInProgress"),
@@ -178,29 +181,27 @@ pub(super) fn expansion_patch(
         ExpansionProgress::Finished => (None, vec![]),
     };
     let is_finished = progress == ExpansionProgress::Finished;
-    // The driver may have rounded the size up. Quotas count the size that was requested.
-    let requested = match progress {
+    // The driver may have rounded the size up, but quotas have to count the requested size.
+    let new_allocated_size = match progress {
         ExpansionProgress::NodePending | ExpansionProgress::Finished => {
-            allocated_size(claim).unwrap_or(size)
+            allocated_size(pvc).unwrap_or(size)
         }
         _ => size,
     };
-    // The kubelet's error holds as long as the size is the same.
-    let replaced = if is_allocated_size(claim, requested) && !is_finished {
-        &EXPANSION_CONDITIONS[..3]
-    } else {
-        &EXPANSION_CONDITIONS
-    };
-    let conditions = pvc_conditions::replace_conditions(claim, replaced, new);
+    // The kubelet's error condition stays valid as long as the target size is the same.
+    let keeps_node_error = is_allocated_size(pvc, new_allocated_size) && !is_finished;
+    let replaced_types =
+        if keeps_node_error { &EXPANSION_CONDITIONS[..3] } else { &EXPANSION_CONDITIONS };
+    let conditions = pvc_conditions::replace_conditions(pvc, replaced_types, new_conditions);
     let mut patch = json!({
         "metadata": {
-            "resourceVersion": claim.metadata.resource_version,
+            "resourceVersion": pvc.metadata.resource_version,
             "annotations": {NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: is_finished.then_some("true")},
         },
         "status": {
             "conditions": conditions,
-            "allocatedResources": {STORAGE_RESOURCE: requested},
-            "allocatedResourceStatuses": {STORAGE_RESOURCE: state},
+            "allocatedResources": {STORAGE_RESOURCE: new_allocated_size},
+            "allocatedResourceStatuses": {STORAGE_RESOURCE: new_resize_status},
         },
     });
     if is_finished {
@@ -217,20 +218,25 @@ mod tests {
 
     /// Builds a bound PVC with the given sizes and resize status. An empty `allocated` or
     /// `resize_status` is left out.
-    fn bound_pvc(asked: &str, actual: &str, allocated: &str, state: &str) -> PersistentVolumeClaim {
+    fn bound_pvc(
+        requested: &str,
+        actual: &str,
+        allocated: &str,
+        resize_status: &str,
+    ) -> PersistentVolumeClaim {
         let mut status = json!({"phase": "Bound", "capacity": {"storage": actual}});
         if !allocated.is_empty() {
             status["allocatedResources"] = json!({"storage": allocated});
         }
-        if !state.is_empty() {
-            status["allocatedResourceStatuses"] = json!({"storage": state});
+        if !resize_status.is_empty() {
+            status["allocatedResourceStatuses"] = json!({"storage": resize_status});
         }
-        let claim = json!({
+        let pvc = json!({
             "metadata": {"resourceVersion": "7"},
-            "spec": {"resources": {"requests": {"storage": asked}}},
+            "spec": {"resources": {"requests": {"storage": requested}}},
             "status": status,
         });
-        from_value(claim).unwrap()
+        from_value(pvc).unwrap()
     }
 
     fn pv_with_capacity(size: &str) -> PersistentVolume {
@@ -241,7 +247,15 @@ mod tests {
     #[test]
     fn the_next_target_size_depends_on_the_sizes_and_the_resize_status_of_the_pvc() {
         let final_error = "ControllerResizeInProgress with an error";
-        for (asked, actual, allocated, state, promised, by_driver, by_node) in [
+        for (
+            requested,
+            actual,
+            allocated,
+            resize_status,
+            pv_size,
+            with_controller_expansion,
+            with_node_expansion,
+        ) in [
             ("2G", "1G", "", "", "1Gi", "2G", "2G"),
             ("1G", "1G", "", "", "1Gi", "", ""),
             ("5G", "3G", "10G", "ControllerResizeInfeasible", "3Gi", "5G", "5G"),
@@ -252,23 +266,30 @@ mod tests {
             ("2G", "1G", "2G", "NodeResizeInfeasible", "2Gi", "2G", "2G"),
             ("10G", "1G", "3G", "NodeResizePending", "3Gi", "", ""),
             ("10G", "1G", "3G", "NodeResizeInProgress", "3Gi", "", ""),
-            // Our own: a restart after the PersistentVolume has grown
+            // The resizer has restarted after the PV got its new size.
             ("2G", "1G", "2G", "ControllerResizeInProgress", "2G", "2G", "2G"),
             ("2G", "1G", "3G", "ControllerResizeInProgress", "3G", "3G", "2G"),
             ("2G", "1G", "3G", "NodeResizePending", "3G", "", ""),
-            // A size that is no longer asked for
+            // The user has lowered the request to the current size.
             ("1G", "1G", "3G", "ControllerResizeInfeasible", "1G", "", ""),
         ] {
-            let has_error = state == final_error;
-            let mut claim = bound_pvc(asked, actual, allocated, state.split(' ').next().unwrap());
+            let has_error = resize_status == final_error;
+            let mut pvc =
+                bound_pvc(requested, actual, allocated, resize_status.split(' ').next().unwrap());
             if has_error {
                 let error = json!([{"type": "ControllerResizeError", "status": "True"}]);
-                claim.status.as_mut().unwrap().conditions = from_value(error).unwrap();
+                pvc.status.as_mut().unwrap().conditions = from_value(error).unwrap();
             }
-            for (expands_itself, expected) in [(true, by_driver), (false, by_node)] {
-                let size = next_target_size(&claim, &pv_with_capacity(promised), expands_itself);
+            for (has_controller_expansion, expected) in
+                [(true, with_controller_expansion), (false, with_node_expansion)]
+            {
+                let size =
+                    next_target_size(&pvc, &pv_with_capacity(pv_size), has_controller_expansion);
                 let size = size.map_or("", |size| &*size.0);
-                assert_eq!(size, expected, "{asked} {actual} {allocated} {state} {expands_itself}");
+                assert_eq!(
+                    size, expected,
+                    "{requested} {actual} {allocated} {resize_status} {has_controller_expansion}"
+                );
             }
         }
     }
@@ -277,7 +298,7 @@ mod tests {
     fn only_a_pvc_that_is_unbound_or_was_never_resized_needs_no_expansion() {
         assert!(needs_no_expansion(&bound_pvc("1Gi", "1Gi", "", "")));
         assert!(!needs_no_expansion(&bound_pvc("2Gi", "1Gi", "", "")));
-        // The kubelet has expanded it, but its PersistentVolume may still say the old size.
+        // The kubelet has finished, but the PV may still have the annotation with the old size.
         assert!(!needs_no_expansion(&bound_pvc("2Gi", "2Gi", "2Gi", "")));
         let mut pending = bound_pvc("1Gi", "", "", "");
         pending.status.as_mut().unwrap().capacity = None;
@@ -286,30 +307,28 @@ mod tests {
 
     #[test]
     fn without_a_resize_status_the_pending_condition_prevents_a_second_expansion() {
-        let mut claim = bound_pvc("2G", "1G", "", "");
+        let mut pvc = bound_pvc("2G", "1G", "", "");
         let pending = json!([{"type": "FileSystemResizePending", "status": "True"}]);
-        claim.status.as_mut().unwrap().conditions = from_value(pending).unwrap();
-        assert_eq!(next_target_size(&claim, &pv_with_capacity("2G"), false), None);
-        assert!(next_target_size(&claim, &pv_with_capacity("1G"), false).is_some());
+        pvc.status.as_mut().unwrap().conditions = from_value(pending).unwrap();
+        assert_eq!(next_target_size(&pvc, &pv_with_capacity("2G"), false), None);
+        assert!(next_target_size(&pvc, &pv_with_capacity("1G"), false).is_some());
     }
 
     #[test]
     fn the_kubelets_resize_error_is_kept_until_the_target_size_changes() {
-        let mut claim = bound_pvc("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
+        let mut pvc = bound_pvc("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
         let error = json!([{"type": "NodeResizeError", "status": "True"}]);
-        claim.status.as_mut().unwrap().conditions = from_value(error).unwrap();
-        for (size, stays) in [("2048Mi", true), ("1500Mi", false)] {
+        pvc.status.as_mut().unwrap().conditions = from_value(error).unwrap();
+        for (size, keeps_error) in [("2048Mi", true), ("1500Mi", false)] {
             let size = Quantity(size.to_owned());
-            assert_eq!(is_refused_by_node(&claim, &size), stays);
-            // The result of a call belongs to the allocated size, also if the driver has rounded it.
-            for (progress, stays) in
-                [(ExpansionProgress::Begun, stays), (ExpansionProgress::NodePending, true)]
+            assert_eq!(is_refused_by_node(&pvc, &size), keeps_error);
+            // The result of a call keeps the allocated size, even if the driver has rounded it.
+            for (progress, keeps_error) in
+                [(ExpansionProgress::Begun, keeps_error), (ExpansionProgress::NodePending, true)]
             {
                 assert_eq!(
-                    expansion_patch(&claim, &size, progress)
-                        .to_string()
-                        .contains("NodeResizeError"),
-                    stays
+                    expansion_patch(&pvc, &size, progress).to_string().contains("NodeResizeError"),
+                    keeps_error
                 );
             }
         }
@@ -318,15 +337,15 @@ mod tests {
     #[test]
     fn each_expansion_progress_writes_its_resize_status_and_keeps_unrelated_conditions() {
         let time = "2026-01-02T03:04:05Z";
-        let old = json!([
+        let old_conditions = json!([
             {"type": "ModifyingVolume", "status": "True"},
             {"type": "Resizing", "status": "True", "lastTransitionTime": time},
             {"type": "NodeResizeError", "status": "True", "message": "no"},
         ]);
-        let mut claim = bound_pvc("400Mi", "300Mi", "", "");
-        claim.status.as_mut().unwrap().conditions = from_value(old).unwrap();
+        let mut pvc = bound_pvc("400Mi", "300Mi", "", "");
+        pvc.status.as_mut().unwrap().conditions = from_value(old_conditions).unwrap();
         let size = Quantity("400Mi".to_owned());
-        for (progress, state, conditions) in [
+        for (progress, resize_status, conditions) in [
             (ExpansionProgress::Begun, json!("ControllerResizeInProgress"), "Resizing"),
             (
                 ExpansionProgress::Failed("disk is broken"),
@@ -345,14 +364,17 @@ mod tests {
             ),
             (ExpansionProgress::Finished, Value::Null, ""),
         ] {
-            let mut patch = expansion_patch(&claim, &size, progress);
+            let mut patch = expansion_patch(&pvc, &size, progress);
             let Value::Array(written) = patch["status"]["conditions"].take() else { panic!() };
             assert_eq!(written[0]["type"], "ModifyingVolume");
             let written: Vec<_> = written[1..]
                 .iter()
-                .map(|it| {
-                    assert_eq!(it["lastTransitionTime"] == time, it["type"] == "Resizing");
-                    let text = format!("{} {}", it["type"], it["message"]);
+                .map(|condition| {
+                    assert_eq!(
+                        condition["lastTransitionTime"] == time,
+                        condition["type"] == "Resizing"
+                    );
+                    let text = format!("{} {}", condition["type"], condition["message"]);
                     text.replace('"', "").replace(" null", "")
                 })
                 .collect();
@@ -369,7 +391,7 @@ mod tests {
                 "status": {
                     "conditions": null,
                     "allocatedResources": {"storage": "400Mi"},
-                    "allocatedResourceStatuses": {"storage": state},
+                    "allocatedResourceStatuses": {"storage": resize_status},
                 },
             });
             if is_finished {

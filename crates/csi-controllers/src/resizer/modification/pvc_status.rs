@@ -1,6 +1,6 @@
 //! Reads the state of a modification from a PVC, and builds the patches that update its status.
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -9,6 +9,8 @@ use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 
 const MODIFYING_CONDITION: &str = "ModifyingVolume";
 const MODIFY_ERROR_CONDITION: &str = "ModifyVolumeError";
+/// The types of all PVC conditions that belong to a modification.
+const MODIFICATION_CONDITIONS: [&str; 2] = [MODIFYING_CONDITION, MODIFY_ERROR_CONDITION];
 /// The value of a PVC's `modifyVolumeStatus.status` while a modification runs or is retried.
 const IN_PROGRESS_STATUS: &str = "InProgress";
 
@@ -35,98 +37,112 @@ pub(super) enum ModificationProgress<'a> {
 }
 
 /// Decides whether the volume of a PVC has to be modified, and to which VolumeAttributesClass.
-pub(super) fn next_step(claim: &PersistentVolumeClaim) -> ModificationStep<'_> {
-    let (Some(spec), Some(status)) = (&claim.spec, &claim.status) else {
+pub(super) fn next_step(pvc: &PersistentVolumeClaim) -> ModificationStep<'_> {
+    let Some(spec) = &pvc.spec else { return ModificationStep::Nothing };
+    let Some(status) = &pvc.status else { return ModificationStep::Nothing };
+    let requested_class = spec.volume_attributes_class_name.as_deref().unwrap_or_default();
+    let current_class = status.current_volume_attributes_class_name.as_deref().unwrap_or_default();
+    let Some(modification) = &status.modify_volume_status else {
+        let is_bound = status.phase.as_deref() == Some("Bound");
+        if is_bound && !requested_class.is_empty() && requested_class != current_class {
+            return ModificationStep::Change(requested_class);
+        }
         return ModificationStep::Nothing;
     };
-    let wanted = spec.volume_attributes_class_name.as_deref().unwrap_or_default();
-    let current = status.current_volume_attributes_class_name.as_deref().unwrap_or_default();
-    let Some(change) = &status.modify_volume_status else {
-        let is_bound = status.phase.as_deref() == Some("Bound");
-        let is_new = is_bound && !wanted.is_empty() && wanted != current;
-        return if is_new { ModificationStep::Change(wanted) } else { ModificationStep::Nothing };
-    };
-    // Until the driver has surely failed, the volume may be half way.
-    let error = pvc_conditions::find_true_condition(claim, MODIFY_ERROR_CONDITION)
-        .and_then(|it| it.reason.as_deref());
-    let has_failed = error
-        .is_some_and(|reason| UNKNOWN_OUTCOME_CODES.iter().all(|it| go_code_name(*it) != reason));
-    let target = change.target_volume_attributes_class_name.as_deref().unwrap_or_default();
-    if change.status == IN_PROGRESS_STATUS
-        && !target.is_empty()
-        && (wanted.is_empty() || !has_failed)
-    {
-        ModificationStep::Change(target)
-    } else if !wanted.is_empty() {
-        ModificationStep::Change(wanted)
-    } else if pvc_conditions::find_true_condition(claim, MODIFYING_CONDITION).is_some() {
+    // Until the driver has certainly failed, the volume may be partly modified. The running
+    // modification is therefore finished first, unless it has failed and the user names a class.
+    let target_class =
+        modification.target_volume_attributes_class_name.as_deref().unwrap_or_default();
+    let is_in_progress = modification.status == IN_PROGRESS_STATUS && !target_class.is_empty();
+    if is_in_progress && (requested_class.is_empty() || !has_final_error(pvc)) {
+        ModificationStep::Change(target_class)
+    } else if !requested_class.is_empty() {
+        ModificationStep::Change(requested_class)
+    } else if pvc_conditions::find_true_condition(pvc, MODIFYING_CONDITION).is_some() {
         ModificationStep::Cancel
     } else {
         ModificationStep::Nothing
     }
 }
 
+/// Returns whether a PVC's conditions show that the last ControllerModifyVolume certainly failed.
+fn has_final_error(pvc: &PersistentVolumeClaim) -> bool {
+    let condition = pvc_conditions::find_true_condition(pvc, MODIFY_ERROR_CONDITION);
+    let Some(reason) = condition.and_then(|condition| condition.reason.as_deref()) else {
+        return false;
+    };
+    UNKNOWN_OUTCOME_CODES.iter().all(|code| go_code_name(*code) != reason)
+}
+
 /// Builds the merge patch that writes the progress of a modification into a PVC's status.
 ///
 /// The patch contains the PVC's resource version, so it fails if the PVC has changed since.
 pub(super) fn modification_patch(
-    claim: &PersistentVolumeClaim,
-    class: &str,
+    pvc: &PersistentVolumeClaim,
+    class_name: &str,
     progress: ModificationProgress<'_>,
 ) -> Value {
-    let conditions = |message: String, error: Option<&Status>| {
-        let modifying =
-            PvcCondition { type_: MODIFYING_CONDITION, reason: None, message: Some(&message) };
-        let reason = error.map(|status| go_code_name(status.code()));
-        let error = error.map(|status| PvcCondition {
-            type_: MODIFY_ERROR_CONDITION,
-            reason: reason.as_deref(),
-            message: Some(status.message()),
-        });
-        let new = [modifying].into_iter().chain(error);
-        let mut all = pvc_conditions::replace_conditions(
-            claim,
-            &[MODIFYING_CONDITION, MODIFY_ERROR_CONDITION],
-            new,
-        );
-        for condition in all
-            .iter_mut()
-            .filter(|it| [MODIFYING_CONDITION, MODIFY_ERROR_CONDITION].contains(&&*it.type_))
-        {
-            condition.last_probe_time = condition.last_transition_time.clone();
-        }
-        all
-    };
-    let change = |state| json!({"status": state, "targetVolumeAttributesClassName": class});
+    let modify_volume_status =
+        |state| json!({"status": state, "targetVolumeAttributesClassName": class_name});
     let status = match progress {
         ModificationProgress::Pending => json!({"modifyVolumeStatus": {"status": "Pending"}}),
-        ModificationProgress::Begun => json!({
-            "modifyVolumeStatus": change(IN_PROGRESS_STATUS),
-            "conditions": conditions(format!("Modifying volume to {class:?} is in progress."), None),
-        }),
-        ModificationProgress::Failed(status) => {
-            let end = if UNKNOWN_OUTCOME_CODES.contains(&status.code()) {
+        ModificationProgress::Begun => {
+            let message = format!("Modifying volume to {class_name:?} is in progress.");
+            json!({
+                "modifyVolumeStatus": modify_volume_status(IN_PROGRESS_STATUS),
+                "conditions": conditions_while_modifying(pvc, &message, None),
+            })
+        }
+        ModificationProgress::Failed(error) => {
+            let outcome = if UNKNOWN_OUTCOME_CODES.contains(&error.code()) {
                 "is still in progress."
             } else {
                 "failed. Waiting for retry."
             };
-            let is_invalid = status.code() == Code::InvalidArgument;
-            let message = format!("Modifying volume to {class:?} {end}");
+            let message = format!("Modifying volume to {class_name:?} {outcome}");
+            let is_infeasible = error.code() == Code::InvalidArgument;
+            let state = if is_infeasible { "Infeasible" } else { IN_PROGRESS_STATUS };
             json!({
-                "modifyVolumeStatus": change(if is_invalid { "Infeasible" } else { IN_PROGRESS_STATUS }),
-                "conditions": conditions(message, Some(status)),
+                "modifyVolumeStatus": modify_volume_status(state),
+                "conditions": conditions_while_modifying(pvc, &message, Some(error)),
             })
         }
-        ModificationProgress::Cancelled => {
-            json!({"conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING_CONDITION], [])})
-        }
+        ModificationProgress::Cancelled => json!({
+            "conditions": pvc_conditions::replace_conditions(pvc, &[MODIFYING_CONDITION], []),
+        }),
         ModificationProgress::Finished => json!({
-            "currentVolumeAttributesClassName": class,
+            "currentVolumeAttributesClassName": class_name,
             "modifyVolumeStatus": null,
-            "conditions": pvc_conditions::replace_conditions(claim, &[MODIFYING_CONDITION, MODIFY_ERROR_CONDITION], []),
+            "conditions": pvc_conditions::replace_conditions(pvc, &MODIFICATION_CONDITIONS, []),
         }),
     };
-    json!({"metadata": {"resourceVersion": claim.metadata.resource_version}, "status": status})
+    json!({"metadata": {"resourceVersion": pvc.metadata.resource_version}, "status": status})
+}
+
+/// Returns all conditions of a PVC, updated for a modification that is running or has failed.
+fn conditions_while_modifying(
+    pvc: &PersistentVolumeClaim,
+    message: &str,
+    error: Option<&Status>,
+) -> Vec<PersistentVolumeClaimCondition> {
+    let error_reason = error.map(|error| go_code_name(error.code()));
+    let mut new_conditions =
+        vec![PvcCondition { type_: MODIFYING_CONDITION, reason: None, message: Some(message) }];
+    if let Some(error) = error {
+        new_conditions.push(PvcCondition {
+            type_: MODIFY_ERROR_CONDITION,
+            reason: error_reason.as_deref(),
+            message: Some(error.message()),
+        });
+    }
+    let mut conditions =
+        pvc_conditions::replace_conditions(pvc, &MODIFICATION_CONDITIONS, new_conditions);
+    for condition in &mut conditions {
+        if MODIFICATION_CONDITIONS.contains(&condition.type_.as_str()) {
+            condition.last_probe_time = condition.last_transition_time.clone();
+        }
+    }
+    conditions
 }
 
 /// Returns the name of a gRPC code as Go spells it, which the upstream sidecars use as the reason
@@ -148,8 +164,13 @@ mod tests {
     ///
     /// `state` is the running modification as `STATUS CLASS`, and `error` is the reason of its
     /// error condition. Both can be empty.
-    fn bound_pvc(wanted: &str, current: &str, state: &str, error: &str) -> PersistentVolumeClaim {
-        let change = state.split_once(' ').map(
+    fn bound_pvc(
+        requested: &str,
+        current: &str,
+        state: &str,
+        error: &str,
+    ) -> PersistentVolumeClaim {
+        let modify_volume_status = state.split_once(' ').map(
             |(state, class)| json!({"status": state, "targetVolumeAttributesClassName": class}),
         );
         let mut conditions = vec![json!({"type": "Resizing", "status": "True"})];
@@ -160,11 +181,11 @@ mod tests {
         }
         from_value(json!({
             "metadata": {"resourceVersion": "7"},
-            "spec": {"volumeAttributesClassName": wanted},
+            "spec": {"volumeAttributesClassName": requested},
             "status": {
                 "phase": "Bound",
                 "currentVolumeAttributesClassName": current,
-                "modifyVolumeStatus": change,
+                "modifyVolumeStatus": modify_volume_status,
                 "conditions": conditions,
             },
         }))
@@ -175,16 +196,16 @@ mod tests {
     #[test]
     fn the_next_modification_step_for_a_pvc_is_the_same_as_in_external_resizer() {
         use ModificationStep::{Cancel, Change, Nothing};
-        for (wanted, current, state, error, expected) in [
+        for (requested, current, state, error, expected) in [
             ("", "", "", "", Nothing),
             ("gold", "gold", "", "", Nothing),
             ("gold", "silver", "", "", Change("gold")),
             ("gold", "", "", "", Change("gold")),
             ("", "silver", "", "", Nothing),
-            // The class did not exist.
+            // The VolumeAttributesClass did not exist.
             ("gold", "silver", "Pending gold", "", Change("gold")),
             ("", "silver", "Pending gold", "", Nothing),
-            // The driver may be busy with the first class.
+            // The driver may still be applying the earlier class.
             ("gold", "silver", "InProgress bronze", "", Change("bronze")),
             ("gold", "silver", "InProgress bronze", "DeadlineExceeded", Change("bronze")),
             ("gold", "silver", "InProgress bronze", "Canceled", Change("bronze")),
@@ -194,15 +215,16 @@ mod tests {
             ("silver", "silver", "Infeasible bronze", "InvalidArgument", Change("silver")),
             ("", "", "Infeasible bronze", "InvalidArgument", Cancel),
         ] {
-            let claim = bound_pvc(wanted, current, state, error);
-            assert_eq!(next_step(&claim), expected, "{wanted} {current} {state} {error}");
+            let pvc = bound_pvc(requested, current, state, error);
+            assert_eq!(next_step(&pvc), expected, "{requested} {current} {state} {error}");
         }
     }
 
     #[test]
     fn each_modification_progress_writes_its_status_and_keeps_unrelated_conditions() {
-        let claim = bound_pvc("gold", "silver", "InProgress gold", "Internal");
-        let (invalid, late) = (Status::invalid_argument("no"), Status::deadline_exceeded("late"));
+        let pvc = bound_pvc("gold", "silver", "InProgress gold", "Internal");
+        let invalid = Status::invalid_argument("no");
+        let timeout = Status::deadline_exceeded("late");
         for (progress, state, conditions) in [
             (ModificationProgress::Begun, json!("InProgress"), "ModifyingVolume is in progress."),
             (
@@ -211,22 +233,22 @@ mod tests {
                 "ModifyingVolume failed. Waiting for retry., ModifyVolumeError no",
             ),
             (
-                ModificationProgress::Failed(&late),
+                ModificationProgress::Failed(&timeout),
                 json!("InProgress"),
                 "ModifyingVolume is still in progress., ModifyVolumeError late",
             ),
             (ModificationProgress::Finished, Value::Null, ""),
         ] {
-            let patch = modification_patch(&claim, "gold", progress);
+            let patch = modification_patch(&pvc, "gold", progress);
             assert_eq!(patch["metadata"]["resourceVersion"], "7");
             let status = &patch["status"];
             assert_eq!(status["modifyVolumeStatus"]["status"], state);
             let written = status["conditions"].as_array().unwrap();
             assert_eq!(written[0]["type"], "Resizing");
-            let written = written[1..].iter().map(|it| {
-                let message = it["message"].as_str().unwrap();
+            let written = written[1..].iter().map(|condition| {
+                let message = condition["message"].as_str().unwrap();
                 let message = message.trim_start_matches("Modifying volume to \"gold\" ");
-                format!("{} {message}", it["type"].as_str().unwrap())
+                format!("{} {message}", condition["type"].as_str().unwrap())
             });
             assert_eq!(written.collect::<Vec<_>>().join(", "), conditions);
         }
