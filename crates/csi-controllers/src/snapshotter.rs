@@ -38,7 +38,10 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::shared_watches::SharedWatches;
 
 /// How often the snapshotter checks whether the cluster has the snapshot CRDs.
-const CRD_POLL_INTERVAL: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(1)];
+const CRD_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The largest random delay per node that is added to the check for the snapshot CRDs, so that a
+/// large cluster does not send more requests.
+const CRD_POLL_DELAY_PER_NODE: Duration = Duration::from_secs(1);
 
 /// Starts to manage snapshots and group snapshots. The work continues as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
@@ -47,19 +50,22 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     if !has_snapshots {
         tracing::warn!("the driver cannot make snapshots: it does not have CREATE_DELETE_SNAPSHOT");
     }
-    // One process can tell users that the driver lacks them. That is not worth a watch on each node.
-    let is_central = driver.local_node().is_none();
-    if has_snapshots || is_central {
+    // A cluster-wide snapshotter runs even if the driver lacks the feature, so that it can tell the
+    // users. That message is not worth a watch on each node.
+    let is_cluster_wide = driver.local_node().is_none();
+    if has_snapshots || is_cluster_wide {
         manage_contents(context, watches, &[SnapshotKind::Single]);
     }
     if config.node_deployment {
         tracing::info!(
-            "managing only VolumeSnapshotContents with the label {MANAGED_BY_LABEL}; the snapshot-controller sets it with --enable-distributed-snapshotting, and never for groups"
+            "managing only VolumeSnapshotContents with the label {MANAGED_BY_LABEL}; the \
+             snapshot-controller sets it with --enable-distributed-snapshotting, and never for \
+             groups"
         );
     }
     if !config.features.group_snapshots {
         tracing::info!("group snapshots are turned off");
-    } else if driver.has_group_snapshots || is_central {
+    } else if driver.has_group_snapshots || is_cluster_wide {
         manage_contents(context, watches, &group_readiness::GROUP_API_VERSIONS);
     }
 }
@@ -69,74 +75,78 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 fn manage_contents(
     context: &ControllerContext,
     watches: &mut SharedWatches,
-    versions: &'static [SnapshotKind],
+    api_versions: &'static [SnapshotKind],
 ) {
-    let snapshots = Arc::new(SnapshotReconciler::new(context.clone()));
-    let (queue, driver) =
-        (WorkQueue::start(context, watches, Arc::clone(&snapshots)), Arc::clone(&context.driver));
-    let listener = move |event: &Event<SnapshotContent>| match event {
+    let reconciler = Arc::new(SnapshotReconciler::new(context.clone()));
+    let queue = WorkQueue::start(context, watches, Arc::clone(&reconciler));
+    let driver = Arc::clone(&context.driver);
+    let queue_listener = move |event: &Event<SnapshotContent>| match event {
         Event::Apply(content) | Event::InitApply(content) => {
             if !matches!(content.next_step(&driver), SnapshotStep::Nothing | SnapshotStep::Adopt) {
                 queue.on_watch_event(content, true);
             }
         }
-        // A content also leaves a watch when it gets a label, so the worker has to read it.
+        // A content also leaves a watch when its label changes, so the reconciler has to read it.
         Event::Delete(content) => queue.wake(&ObjectId::from_object(content)),
         Event::Init | Event::InitDone => {}
     };
-    // csi-snapshotter has no right to read volumes or nodes.
-    let adopts = context.driver.local_node().is_some() && !context.config.node_deployment;
-    let adoption = adopts.then(|| node_adoption::start(watches, Arc::clone(&snapshots)));
-    let node_count = adopts.then(|| watches.node_count());
-    // Many charts have no permissions for groups.
+    // With `--node-deployment`, this process replaces csi-snapshotter, which has no RBAC
+    // permissions to read PVs or nodes.
+    let adopts_contents = context.driver.local_node().is_some() && !context.config.node_deployment;
+    let adoption_listener =
+        adopts_contents.then(|| node_adoption::start(watches, Arc::clone(&reconciler)));
+    let node_count = adopts_contents.then(|| watches.node_count());
+    // The watch of groups is not essential, because many Helm charts grant no permissions for them.
     let has_snapshots = context.driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
-    let (session, is_essential) =
-        (watches.session.clone(), has_snapshots && versions == [SnapshotKind::Single]);
+    let is_essential = has_snapshots && api_versions == [SnapshotKind::Single];
+    let session = watches.session.clone();
     watches.spawn(async move {
-        let vitals = session.register_watch(&SnapshotContent::plural(&versions[0]), is_essential);
-        let kind = wait_for_crds(&snapshots.context, versions, node_count, vitals).await;
-        snapshots.set_kind(kind);
-        let watch = |label_selector, initial_sync, listener| {
-            let watch = WatchSpec {
-                objects: snapshots.content_api(),
-                label_selector,
-                initial_sync,
-                is_essential,
-            };
+        let health =
+            session.register_watch(&SnapshotContent::plural(&api_versions[0]), is_essential);
+        let kind = wait_for_crds(&reconciler.context, api_versions, node_count, health).await;
+        reconciler.set_kind(kind);
+        let run_watch = |label_selector, initial_sync, listener| {
+            let objects = reconciler.content_api();
+            let watch = WatchSpec { objects, label_selector, initial_sync, is_essential };
             watch.run(session.clone(), listener)
         };
-        let Some(node) = snapshots.context.driver.local_node() else {
-            return watch(None, InitialSync::List, Box::new(listener)).await;
+        let Some(node) = reconciler.context.driver.local_node() else {
+            return run_watch(None, InitialSync::List, Box::new(queue_listener)).await;
         };
-        let [own, unlabelled] =
-            [format!("{MANAGED_BY_LABEL}={}", node.name), format!("!{MANAGED_BY_LABEL}")].map(Some);
-        let own = watch(own, InitialSync::Stream, Box::new(listener.clone()));
-        let Some(adoption) = adoption else { return own.await };
-        let both = Box::new(move |event: &_| {
-            listener(event);
-            adoption(event);
+        let local_selector = format!("{MANAGED_BY_LABEL}={}", node.name);
+        let local_watch =
+            run_watch(Some(local_selector), InitialSync::Stream, Box::new(queue_listener.clone()));
+        let Some(adoption_listener) = adoption_listener else { return local_watch.await };
+        let both_listeners = Box::new(move |event: &_| {
+            queue_listener(event);
+            adoption_listener(event);
         });
-        tokio::join!(own, watch(unlabelled, InitialSync::Stream, both)).0
+        let unlabelled_selector = format!("!{MANAGED_BY_LABEL}");
+        let unlabelled_watch =
+            run_watch(Some(unlabelled_selector), InitialSync::Stream, both_listeners);
+        tokio::join!(local_watch, unlabelled_watch).0
     });
 }
 
 /// Waits until snapshot contents can be listed in one of `api_versions`, and returns that version.
 async fn wait_for_crds(
     context: &ControllerContext,
-    versions: &[SnapshotKind],
+    api_versions: &[SnapshotKind],
     node_count: Option<NodeCount>,
-    vitals: Arc<WatchHealth>,
+    health: Arc<WatchHealth>,
 ) -> SnapshotKind {
+    let is_for_groups = api_versions != [SnapshotKind::Single];
     loop {
-        let (start, mut problem) = (Instant::now(), None);
-        for kind in versions {
-            let contents = Api::<SnapshotContent>::all_with(context.client.clone(), kind);
-            match contents.list(&ListParams::default().limit(1)).await.map_err(ReconcileError::from)
-            {
+        let started_at = Instant::now();
+        let mut problem = None;
+        for kind in api_versions {
+            let content_api = Api::<SnapshotContent>::all_with(context.client.clone(), kind);
+            let list_result = content_api.list(&ListParams::default().limit(1)).await;
+            match list_result.map_err(ReconcileError::from) {
                 Ok(_) => return *kind,
-                // The message names the newest version.
+                // The first error is kept, because its message names the newest version.
                 Err(error @ (ReconcileError::MissingApi(_) | ReconcileError::ObjectDeleted)) => {
-                    _ = problem.get_or_insert(error);
+                    problem.get_or_insert(error);
                 }
                 Err(error) => {
                     problem = Some(error);
@@ -144,29 +154,25 @@ async fn wait_for_crds(
                 }
             }
         }
-        if let Some(problem) =
-            problem.as_ref().filter(|problem| vitals.record_failure(start, problem))
-        {
-            let text = format!(
-                "not managing {} for now: {problem}",
-                SnapshotContent::plural(&versions[0])
-            );
-            // A chart without permissions for groups is normal.
-            if matches!(problem, ReconcileError::MissingApi(_))
-                || versions != [SnapshotKind::Single]
-            {
-                tracing::info!("{text}");
-            } else {
-                tracing::warn!("{text}");
+        if let Some(problem) = &problem {
+            let is_new_problem = health.record_failure(started_at, problem);
+            if is_new_problem {
+                let resource = SnapshotContent::plural(&api_versions[0]);
+                let message = format!("not managing {resource} for now: {problem}");
+                // Missing CRDs are normal, and so is a Helm chart without permissions for groups.
+                if matches!(problem, ReconcileError::MissingApi(_)) || is_for_groups {
+                    tracing::info!("{message}");
+                } else {
+                    tracing::warn!("{message}");
+                }
             }
         }
-        let [interval, per_node] = CRD_POLL_INTERVAL;
-        // Most clusters never get groups.
-        let is_blocking = vitals.failure().is_some_and(|problem| problem.is_blocking);
-        let interval = if versions == [SnapshotKind::Single] { interval } else { interval * 6 };
+        let is_blocking = health.failure().is_some_and(|failure| failure.is_blocking);
+        // Groups are checked less often, because most clusters never get their CRDs.
+        let interval = if is_for_groups { CRD_POLL_INTERVAL * 6 } else { CRD_POLL_INTERVAL };
         sleep(interval.mul_f64(0.75 + fastrand::f64() / 4.0)).await;
-        if let Some(node_count) = node_count.as_ref().filter(|_| !is_blocking) {
-            sleep(node_count.random_delay(per_node).await).await;
+        if !is_blocking && let Some(node_count) = &node_count {
+            sleep(node_count.random_delay(CRD_POLL_DELAY_PER_NODE).await).await;
         }
     }
 }

@@ -75,37 +75,37 @@ pub(super) async fn create_snapshot(
     parameters: StringMap,
     secrets: StringMap,
 ) -> Result<SnapshotResponse, ReconcileError> {
-    let plugin = &context.driver_client;
-    let response: Option<SnapshotResponse> = match volumes {
-        SourceVolumes::Single(id) => {
-            let source_volume_id = id.clone();
+    let driver_client = &context.driver_client;
+    let created = match volumes {
+        SourceVolumes::Single(volume_id) => {
             let request = CreateSnapshotRequest {
-                source_volume_id,
+                source_volume_id: volume_id.clone(),
                 name,
                 parameters,
                 secrets,
                 ..Default::default()
             };
-            plugin
-                .call(plugin.controller().create_snapshot(request))
-                .await?
-                .snapshot
-                .map(Into::into)
+            let response =
+                driver_client.call(driver_client.controller().create_snapshot(request)).await?;
+            response.snapshot.map(SnapshotResponse::from)
         }
-        SourceVolumes::Group(ids) => {
-            let source_volume_ids = ids.to_vec();
+        SourceVolumes::Group(volume_ids) => {
+            let source_volume_ids = volume_ids.to_vec();
             let request =
                 CreateVolumeGroupSnapshotRequest { source_volume_ids, name, parameters, secrets };
-            let response = plugin
-                .call(plugin.group_controller().create_volume_group_snapshot(request))
+            let response = driver_client
+                .call(driver_client.group_controller().create_volume_group_snapshot(request))
                 .await?;
-            response.group_snapshot.map(Into::into)
+            response.group_snapshot.map(SnapshotResponse::from)
         }
     };
-    let response = response.filter(|it| !it.snapshot.snapshot_id.is_empty());
-    response.ok_or_else(|| {
-        ReconcileError::Driver(Code::Internal, "the driver's response has no ID".to_owned())
-    })
+    match created {
+        Some(created) if !created.snapshot.snapshot_id.is_empty() => Ok(created),
+        _ => Err(ReconcileError::Driver(
+            Code::Internal,
+            "the driver's response has no ID".to_owned(),
+        )),
+    }
 }
 
 /// Looks up an existing snapshot or group snapshot in the driver. Returns None if it is not found.
@@ -119,23 +119,19 @@ pub(super) async fn find_snapshot(
 ) -> Result<Option<SnapshotResponse>, ReconcileError> {
     let ControllerContext { driver_client, driver, .. } = context;
     match handle {
-        // There is no way to ask, so it has to be ready.
-        SnapshotHandle::Single(_)
-            if !driver.has_capability(ControllerCapability::ListSnapshots) =>
-        {
-            Ok(Some(Snapshot { ready_to_use: true, ..Snapshot::default() }.into()))
-        }
         SnapshotHandle::Single(id) => {
+            if !driver.has_capability(ControllerCapability::ListSnapshots) {
+                return Ok(Some(Snapshot { ready_to_use: true, ..Snapshot::default() }.into()));
+            }
             let request =
                 ListSnapshotsRequest { snapshot_id: id.to_owned(), secrets, ..Default::default() };
-            let entries = driver_client
-                .call(driver_client.controller().list_snapshots(request))
-                .await?
-                .entries;
-            // A driver may ignore the filter.
-            let is_only = entries.len() == 1;
-            let mut snapshots = entries.into_iter().filter_map(|entry| entry.snapshot);
-            Ok(snapshots.find(|it| is_only || it.snapshot_id == id).map(Into::into))
+            let response =
+                driver_client.call(driver_client.controller().list_snapshots(request)).await?;
+            // A driver may ignore the filter, so with several entries the ID has to match.
+            let has_one_entry = response.entries.len() == 1;
+            let mut snapshots = response.entries.into_iter().filter_map(|entry| entry.snapshot);
+            let snapshot = snapshots.find(|snapshot| has_one_entry || snapshot.snapshot_id == id);
+            Ok(snapshot.map(SnapshotResponse::from))
         }
         SnapshotHandle::Group(id, snapshot_ids) => {
             let request = GetVolumeGroupSnapshotRequest {
@@ -143,16 +139,15 @@ pub(super) async fn find_snapshot(
                 snapshot_ids,
                 secrets,
             };
-            match driver_client
+            let result = driver_client
                 .call(driver_client.group_controller().get_volume_group_snapshot(request))
-                .await
-            {
-                Err(ReconcileError::Driver(Code::NotFound, _)) => Ok(None),
-                // The user imports the members one by one.
-                response => Ok(response?
-                    .group_snapshot
-                    .map(|it| SnapshotResponse::from(it).snapshot.into())),
+                .await;
+            if let Err(ReconcileError::Driver(Code::NotFound, _)) = result {
+                return Ok(None);
             }
+            let Some(group) = result?.group_snapshot else { return Ok(None) };
+            // The members are left out, because the user imports each member separately.
+            Ok(Some(SnapshotResponse { members: Vec::new(), ..SnapshotResponse::from(group) }))
         }
     }
 }
@@ -163,11 +158,11 @@ pub(super) async fn delete_snapshot(
     handle: SnapshotHandle<'_>,
     secrets: StringMap,
 ) -> Result<(), ReconcileError> {
-    let plugin = &context.driver_client;
+    let driver_client = &context.driver_client;
     match handle {
         SnapshotHandle::Single(id) => {
             let request = DeleteSnapshotRequest { snapshot_id: id.to_owned(), secrets };
-            plugin.call(plugin.controller().delete_snapshot(request)).await.map(drop)
+            driver_client.call(driver_client.controller().delete_snapshot(request)).await?;
         }
         SnapshotHandle::Group(id, snapshot_ids) => {
             let request = DeleteVolumeGroupSnapshotRequest {
@@ -175,10 +170,10 @@ pub(super) async fn delete_snapshot(
                 snapshot_ids,
                 secrets,
             };
-            plugin
-                .call(plugin.group_controller().delete_volume_group_snapshot(request))
-                .await
-                .map(drop)
+            driver_client
+                .call(driver_client.group_controller().delete_volume_group_snapshot(request))
+                .await?;
         }
     }
+    Ok(())
 }

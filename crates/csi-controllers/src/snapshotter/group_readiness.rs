@@ -37,26 +37,34 @@ impl UnreadyGroupCache {
         member: &SnapshotContent,
     ) -> Result<bool, ReconcileError> {
         let status = member.status.as_ref();
-        let group = status.and_then(|it| it.volume_group_snapshot_handle.as_ref());
-        let Some(group) = group.or(member.annotations().get(GROUP_MEMBER_ANNOTATION)) else {
-            return Ok(false);
+        let group_handle = status
+            .and_then(|status| status.volume_group_snapshot_handle.as_ref())
+            .or(member.annotations().get(GROUP_MEMBER_ANNOTATION));
+        let Some(group_handle) = group_handle else { return Ok(false) };
+        let member_handle = status.and_then(|status| status.snapshot_handle.as_ref());
+        let blocks_member = |group: &SnapshotContentStatus| {
+            let is_member_ready = group
+                .volume_snapshot_info_list
+                .iter()
+                .any(|entry| Some(&entry.snapshot_handle) == member_handle && entry.ready_to_use);
+            group.volume_group_snapshot_handle.as_ref() == Some(group_handle) && !is_member_ready
         };
-        let handle = status.and_then(|it| it.snapshot_handle.as_ref());
-        let waits_for = |status: &SnapshotContentStatus| {
-            let mut members = status.volume_snapshot_info_list.iter();
-            status.volume_group_snapshot_handle.as_ref() == Some(group)
-                && !members.any(|it| Some(&it.snapshot_handle) == handle && it.ready_to_use)
-        };
-        let (asked, mut last) = (Instant::now(), self.0.lock().await);
-        if let Some((time, groups)) = &*last {
-            // An older list may lack a new group, so it only proves that the member has to wait.
-            let is_waiting = groups.iter().any(waits_for);
-            if *time >= asked || (is_waiting && time.elapsed() < GROUP_LIST_MAX_AGE) {
-                return Ok(is_waiting);
+        let requested_at = Instant::now();
+        let mut cached = self.0.lock().await;
+        if let Some((listed_at, groups)) = &*cached {
+            // A list from before this request may lack a new group. Such a list can prove that the
+            // member has to wait, but not that the member is ready.
+            let must_wait = groups.iter().any(blocks_member);
+            let is_fresh = *listed_at >= requested_at;
+            if is_fresh || (must_wait && listed_at.elapsed() < GROUP_LIST_MAX_AGE) {
+                return Ok(must_wait);
             }
         }
-        let (_, groups) = last.insert((Instant::now(), list_unready_groups(context).await?));
-        Ok(groups.iter().any(waits_for))
+        let listed_at = Instant::now();
+        let groups = list_unready_groups(context).await?;
+        let must_wait = groups.iter().any(blocks_member);
+        *cached = Some((listed_at, groups));
+        Ok(must_wait)
     }
 }
 
@@ -67,18 +75,22 @@ async fn list_unready_groups(
     context: &ControllerContext,
 ) -> Result<Vec<SnapshotContentStatus>, ReconcileError> {
     for kind in GROUP_API_VERSIONS {
-        let (contents, mut groups) = (Api::all_with(context.client.clone(), &kind), Vec::new());
-        let listed = pagination::for_each_object(
-            &contents,
-            ListParams::default(),
-            |content: SnapshotContent| {
-                let status = content.status.filter(|_| content.spec.driver == context.driver.name);
-                groups.extend(status.filter(|status| status.ready_to_use != Some(true)));
-            },
-        );
-        match listed.await.map_err(ReconcileError::from) {
+        let content_api = Api::<SnapshotContent>::all_with(context.client.clone(), &kind);
+        let mut groups = Vec::new();
+        let list_result =
+            pagination::for_each_object(&content_api, ListParams::default(), |content| {
+                if content.spec.driver == context.driver.name
+                    && let Some(status) = content.status
+                    && status.ready_to_use != Some(true)
+                {
+                    groups.push(status);
+                }
+            })
+            .await;
+        match list_result.map_err(ReconcileError::from) {
+            Ok(()) => return Ok(groups),
             Err(ReconcileError::MissingApi(_) | ReconcileError::Forbidden(_)) => {}
-            listed => return listed.map(|()| groups),
+            Err(error) => return Err(error),
         }
     }
     Ok(Vec::new())

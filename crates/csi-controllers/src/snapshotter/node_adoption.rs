@@ -41,31 +41,40 @@ pub(super) fn start(
     watches: &mut SharedWatches,
     snapshots: Arc<SnapshotReconciler>,
 ) -> impl Fn(&Event<SnapshotContent>) + use<> {
-    let (handles, node_count) = (watches.volume_handles(), watches.node_count());
-    let adoption =
-        Arc::new(AdoptionReconciler { snapshots, handles, node_count, contents: Mutex::default() });
-    let queue = WorkQueue::start(&adoption.snapshots.context, watches, Arc::clone(&adoption));
-    let waiting = queue.clone();
-    watches.pv_listeners.push(Box::new(move |_| waiting.wake_all()));
+    let reconciler = Arc::new(AdoptionReconciler {
+        snapshots,
+        local_volume_handles: watches.volume_handles(),
+        node_count: watches.node_count(),
+        unadopted_contents: Mutex::default(),
+    });
+    let queue = WorkQueue::start(&reconciler.snapshots.context, watches, Arc::clone(&reconciler));
+    // A new PV on this node may be the source of a waiting content.
+    let queue_for_pvs = queue.clone();
+    watches.pv_listeners.push(Box::new(move |_| queue_for_pvs.wake_all()));
     move |event| {
         let (Event::Apply(content) | Event::Delete(content)) = event else { return };
-        let (id, mut contents) = (ObjectId::from_object(content), adoption.contents.lock());
-        let is_open = matches!(event, Event::Apply(_))
-            && content.next_step(&adoption.snapshots.context.driver) == SnapshotStep::Adopt;
-        contents.remove(&id);
-        contents.extend(is_open.then(|| (id.clone(), content.clone())));
-        queue.add_or_cancel(id, is_open);
+        let id = ObjectId::from_object(content);
+        let mut unadopted_contents = reconciler.unadopted_contents.lock();
+        let needs_adoption = matches!(event, Event::Apply(_))
+            && content.next_step(&reconciler.snapshots.context.driver) == SnapshotStep::Adopt;
+        if needs_adoption {
+            unadopted_contents.insert(id.clone(), content.clone());
+        } else {
+            unadopted_contents.remove(&id);
+        }
+        queue.add_or_cancel(id, needs_adoption);
     }
 }
 
 /// The reconciler that labels an unlabelled snapshot content if its data is on this node.
 struct AdoptionReconciler {
     snapshots: Arc<SnapshotReconciler>,
-    /// The volumes of this node.
-    handles: WatchIndex<String>,
+    /// The volume handle of each PV of this node, by the name of the PV.
+    local_volume_handles: WatchIndex<String>,
     node_count: NodeCount,
-    /// From the watch, so that not all nodes have to read each of them.
-    contents: Mutex<HashMap<ObjectId, SnapshotContent>>,
+    /// The contents that wait for adoption. They are kept from the watch, so that not every node
+    /// has to read every content.
+    unadopted_contents: Mutex<HashMap<ObjectId, SnapshotContent>>,
 }
 
 impl Reconciler for AdoptionReconciler {
@@ -76,37 +85,29 @@ impl Reconciler for AdoptionReconciler {
         id: &ObjectId,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
-        let Some(content) = self.contents.lock().get(id).cloned() else { return Ok(()) };
-        let is_here = match content.origin() {
-            Some(SnapshotOrigin::New(SourceVolumes::Single(volume))) => {
-                self.has_all_volumes(from_ref(volume)).await?
+        let Some(content) = self.unadopted_contents.lock().get(id).cloned() else { return Ok(()) };
+        let is_on_this_node = match content.origin() {
+            Some(SnapshotOrigin::New(SourceVolumes::Single(volume_handle))) => {
+                self.has_all_volumes(from_ref(volume_handle)).await?
             }
-            Some(SnapshotOrigin::New(SourceVolumes::Group(volumes))) => {
-                self.has_all_volumes(volumes).await?
+            Some(SnapshotOrigin::New(SourceVolumes::Group(volume_handles))) => {
+                self.has_all_volumes(volume_handles).await?
             }
-            // CSI wants IDs to be unique among all snapshots of a driver.
+            // CSI requires that snapshot IDs are unique for a driver, so only one node has this ID.
             Some(SnapshotOrigin::Existing(handle)) => {
                 attempts.begin_step("adopt", &id.uid)?;
-                let found = self.snapshots.find_existing(&content, handle.clone()).await?;
-                found.is_some_and(|it| it.snapshot.snapshot_id == handle.id())
+                let response = self.snapshots.find_existing(&content, handle.clone()).await?;
+                response.is_some_and(|response| response.snapshot.snapshot_id == handle.id())
             }
             None => return Ok(()),
         };
-        let result = if is_here {
-            // With the version, another node that was faster stays the owner.
-            let node = self.snapshots.context.driver.local_node().map(|node| &node.name);
-            let version = &content.metadata.resource_version;
-            let metadata = json!({"resourceVersion": version, "labels": {MANAGED_BY_LABEL: node}});
-            match self.snapshots.patch_content(id, json!({"metadata": metadata})).await {
-                // The watch brings the new version.
-                Err(ReconcileError::Conflict) => Ok(()),
-                result => result,
-            }
+        let result = if is_on_this_node {
+            self.adopt(id, &content).await
         } else {
             self.wait_for_other_node(id, attempts).await
         };
         if let Err(ReconcileError::ObjectDeleted) = result {
-            self.contents.lock().remove(id);
+            self.unadopted_contents.lock().remove(id);
         }
         result
     }
@@ -117,26 +118,48 @@ impl Reconciler for AdoptionReconciler {
 }
 
 impl AdoptionReconciler {
+    /// Labels a snapshot content with this node's name, unless the content has changed meanwhile.
+    async fn adopt(&self, id: &ObjectId, content: &SnapshotContent) -> Result<(), ReconcileError> {
+        let node_name = self.snapshots.context.driver.local_node().map(|node| &node.name);
+        // The resource version ensures that another node that was faster stays the owner.
+        let patch = json!({"metadata": {
+            "resourceVersion": content.metadata.resource_version,
+            "labels": {MANAGED_BY_LABEL: node_name},
+        }});
+        match self.snapshots.patch_content(id, patch).await {
+            // The watch will deliver the new version of the content.
+            Err(ReconcileError::Conflict) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Returns whether this node has a PV for each of the given volume handles.
-    async fn has_all_volumes(&self, handles: &[String]) -> Result<bool, ReconcileError> {
-        let volumes = Api::<PersistentVolume>::all(self.snapshots.context.client.clone());
-        let driver = &self.snapshots.context.driver;
-        for handle in handles {
-            loop {
-                let Some(name) = self.handles.find_name(|it| it == handle) else {
-                    return Ok(false);
-                };
-                let is_same = |volume: PersistentVolume| {
-                    driver.owner_of_pv(&volume) == ObjectOwner::ThisProcess
-                        && csi_source(&volume).is_ok_and(|csi| csi.volume_handle == *handle)
-                };
-                if volumes.get_opt(&name).await?.is_some_and(is_same) {
-                    break;
-                }
-                self.handles.remove(&name);
+    async fn has_all_volumes(&self, volume_handles: &[String]) -> Result<bool, ReconcileError> {
+        for handle in volume_handles {
+            if !self.has_volume(handle).await? {
+                return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Returns whether this node has a PV with the given volume handle.
+    ///
+    /// The PV is read again, because an interrupted watch can miss that it was deleted or replaced.
+    async fn has_volume(&self, handle: &str) -> Result<bool, ReconcileError> {
+        let context = &self.snapshots.context;
+        let pv_api = Api::<PersistentVolume>::all(context.client.clone());
+        let is_local_pv_of_volume = |pv: PersistentVolume| {
+            context.driver.owner_of_pv(&pv) == ObjectOwner::ThisProcess
+                && csi_source(&pv).is_ok_and(|csi| csi.volume_handle == handle)
+        };
+        while let Some(pv_name) = self.local_volume_handles.find_name(|local| local == handle) {
+            if pv_api.get_opt(&pv_name).await?.is_some_and(is_local_pv_of_volume) {
+                return Ok(true);
+            }
+            self.local_volume_handles.remove(&pv_name);
+        }
+        Ok(false)
     }
 
     /// Requeues a snapshot content that is not on this node. If no other node has adopted the
@@ -147,23 +170,22 @@ impl AdoptionReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         attempts.begin_step("adopt", &id.uid)?;
-        let pause = attempts.requeue_after(
-            REPORT_INTERVAL / 4 + self.node_count.random_delay(REPORT_INTERVAL).await,
-        );
-        if attempts.step_age() < REPORT_INTERVAL / 4 {
-            return Err(pause);
+        let min_wait = REPORT_INTERVAL / 4;
+        let random_delay = self.node_count.random_delay(REPORT_INTERVAL).await;
+        let not_due = attempts.requeue_after(min_wait + random_delay);
+        if attempts.step_age() < min_wait {
+            return Err(not_due);
         }
-        // A break of the watch can hide that it was labelled or deleted.
-        if self
-            .snapshots
-            .content_api()
-            .get(&id.key.name)
-            .await?
-            .next_step(&self.snapshots.context.driver)
-            != SnapshotStep::Adopt
-        {
+        // The content is read again, because an interrupted watch can miss that it was labelled or
+        // deleted. `ObjectDeleted` makes the caller forget the content in both cases.
+        let content = self.snapshots.content_api().get(&id.key.name).await?;
+        if content.next_step(&self.snapshots.context.driver) != SnapshotStep::Adopt {
             return Err(ReconcileError::ObjectDeleted);
         }
-        Err(format!("no node has the source of the snapshot; if you know the node, put its name in the label {MANAGED_BY_LABEL}").into())
+        let message = format!(
+            "no node has the source of the snapshot; if you know the node, put its name in the \
+             label {MANAGED_BY_LABEL}"
+        );
+        Err(message.into())
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct SnapshotReconciler {
     pub(super) context: ControllerContext,
     /// The kind and API version of the snapshot contents. It is set before their watch starts.
     kind: OnceLock<SnapshotKind>,
-    groups: UnreadyGroupCache,
+    unready_groups: UnreadyGroupCache,
 }
 
 impl Reconciler for SnapshotReconciler {
@@ -57,61 +57,19 @@ impl Reconciler for SnapshotReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let content = &self.content_api().get(&id.key.name).await?;
-        let id = &ObjectId::from_object(content);
+        let uid = &content.metadata.uid;
         let step = content.next_step(&self.context.driver);
         set_call_namespace(content.spec.snapshot_ref.namespace.as_deref().unwrap_or_default());
         set_call_copies_data(matches!(step, SnapshotStep::Make(SnapshotOrigin::New(_))));
         match step {
             SnapshotStep::Nothing | SnapshotStep::Adopt => Ok(()),
-            SnapshotStep::Make(source) => {
-                let is_creation = matches!(source, SnapshotOrigin::New(_));
-                attempts.begin_step(if is_creation { "create" } else { "check" }, &id.uid)?;
-                let response = match source {
-                    SnapshotOrigin::New(volumes) => self.create_or_poll(content, volumes).await?,
-                    SnapshotOrigin::Existing(handle) => {
-                        self.check_existing(content, handle).await?
-                    }
-                };
-                if let Err(reason) = content.check_same_snapshot(&response) {
-                    self.remove_creation_mark(content).await?;
-                    // Each retry might take one more snapshot.
-                    if is_creation {
-                        attempts.give_up();
-                    }
-                    return Err(reason.into());
-                }
-                let saved = self.patch_status(id, content.status_patch_for(&response)).await;
-                if let Err(ReconcileError::ObjectDeleted) = saved {
-                    let text = format!(
-                        "the content of snapshot {} was removed during the call; if nobody needs the \
-                         snapshot, delete it in the storage system",
-                        response.snapshot.snapshot_id
-                    );
-                    self.context
-                        .events
-                        .report_leak(id.object_reference::<SnapshotContent>(&self.kind()), &text);
-                }
-                saved?;
-                let is_ready = response.snapshot.ready_to_use;
-                if is_ready {
-                    // A failure from here on must not call it unready.
-                    attempts.begin_step("unmark", &id.uid)?;
-                    tracing::info!(content = %id.key, snapshot = response.snapshot.snapshot_id, "snapshot ready");
-                    self.on_capacity_changed();
-                }
-                self.remove_creation_mark(content).await?;
-                if is_ready {
-                    Ok(())
-                } else {
-                    Err(ReconcileError::Pending("the snapshot is not ready yet"))
-                }
-            }
+            SnapshotStep::Make(origin) => self.make_ready(content, origin, attempts).await,
             SnapshotStep::RemoveCreationMark => {
-                attempts.begin_step("unmark", &id.uid)?;
+                attempts.begin_step("unmark", uid)?;
                 self.remove_creation_mark(content).await
             }
             SnapshotStep::Delete(handle) => {
-                attempts.begin_step("delete", &id.uid)?;
+                attempts.begin_step("delete", uid)?;
                 if let Some(handle) = handle {
                     self.delete_in_driver(content, handle).await?;
                 }
@@ -123,32 +81,31 @@ impl Reconciler for SnapshotReconciler {
     /// Emits a warning event. A failed creation or check is also written into the content's status,
     /// from where the snapshot-controller copies it to the user's VolumeSnapshot.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
-        let names = if self.kind() == SnapshotKind::Single {
-            SINGLE_SNAPSHOT_NAMES
-        } else {
-            GROUP_SNAPSHOT_NAMES
+        let names = match self.kind() {
+            SnapshotKind::Single => SINGLE_SNAPSHOT_NAMES,
+            SnapshotKind::Group(_) => GROUP_SNAPSHOT_NAMES,
         };
         let reason = match step {
-            "create" => names.creation_failed,
-            "delete" => names.deletion_failed,
-            _ => names.check_failed,
+            "create" => names.creation_failed_reason,
+            "delete" => names.deletion_failed_reason,
+            _ => names.check_failed_reason,
         };
-        self.context.events.emit_warning(
-            id.object_reference::<SnapshotContent>(&self.kind()),
-            reason,
-            error,
-        );
-        if ["create", "check"].contains(&step) {
-            let error = json!({"message": to_single_line(&error.to_string()), "time": Time(Timestamp::now())});
-            // If this fails, the event still says it.
-            _ = self.patch_status(id, json!({"readyToUse": false, "error": error})).await;
+        let content_ref = id.object_reference::<SnapshotContent>(&self.kind());
+        self.context.events.emit_warning(content_ref, reason, error);
+        if matches!(step, "create" | "check") {
+            let status_error = json!({
+                "message": to_single_line(&error.to_string()),
+                "time": Time(Timestamp::now()),
+            });
+            // A failure of this write is ignored, because the event has already reported the error.
+            _ = self.patch_status(id, json!({"readyToUse": false, "error": status_error})).await;
         }
     }
 }
 
 impl SnapshotReconciler {
     pub(super) fn new(context: ControllerContext) -> Self {
-        Self { context, kind: OnceLock::new(), groups: UnreadyGroupCache::default() }
+        Self { context, kind: OnceLock::new(), unready_groups: UnreadyGroupCache::default() }
     }
 
     /// Sets the kind and API version of the snapshot contents. Only the first call has an effect.
@@ -169,24 +126,21 @@ impl SnapshotReconciler {
         handle: SnapshotHandle<'_>,
     ) -> Result<Option<SnapshotResponse>, ReconcileError> {
         self.check_driver()?;
-        let (names, name) = (content.kind_names(), content.name_any());
-        let secret = if content.is_created_with_group() {
+        let secret_ref = if content.is_created_with_group() {
             content.secret_ref()
         } else {
             let parameters = self.class_parameters(content).await?.unwrap_or_default();
-            let placeholder = format!("{}content.name", names.object);
+            let names = content.kind_names();
+            let placeholder = format!("{}content.name", names.user_kind);
             secrets::snapshot_lookup_secret_ref(
                 &parameters,
-                names.lookup_secret,
-                (&placeholder, &name),
+                names.lookup_secret_purpose,
+                &placeholder,
+                &content.name_any(),
             )?
         };
-        driver_calls::find_snapshot(
-            &self.context,
-            handle,
-            secrets::read_secret(&self.context.client, secret.as_ref()).await?,
-        )
-        .await
+        let secrets = secrets::read_secret(&self.context.client, secret_ref.as_ref()).await?;
+        driver_calls::find_snapshot(&self.context, handle, secrets).await
     }
 
     /// Applies a merge patch to a snapshot content.
@@ -195,9 +149,54 @@ impl SnapshotReconciler {
         id: &ObjectId,
         patch: Value,
     ) -> Result<(), ReconcileError> {
-        let (name, patch) = (&id.key.name, Patch::Merge(patch));
-        self.content_api().patch(name, &patch).await.map_err(ReconcileError::from_write_error)?;
-        Ok(())
+        let result = self.content_api().patch(&id.key.name, &Patch::Merge(patch)).await;
+        result.map(drop).map_err(ReconcileError::from_write_error)
+    }
+
+    /// Creates a new snapshot or checks an existing snapshot, and saves the driver's response in
+    /// the content's status. Returns `Pending` until the snapshot is ready.
+    async fn make_ready(
+        &self,
+        content: &SnapshotContent,
+        origin: SnapshotOrigin<'_>,
+        attempts: &mut RetryState,
+    ) -> Result<(), ReconcileError> {
+        let id = &ObjectId::from_object(content);
+        let is_creation = matches!(origin, SnapshotOrigin::New(_));
+        attempts.begin_step(if is_creation { "create" } else { "check" }, &id.uid)?;
+        let response = match origin {
+            SnapshotOrigin::New(volumes) => self.create_or_poll(content, volumes).await?,
+            SnapshotOrigin::Existing(handle) => self.check_existing(content, handle).await?,
+        };
+        if let Err(reason) = content.check_same_snapshot(&response) {
+            self.remove_creation_mark(content).await?;
+            // The driver is not idempotent, so each retry might take one more snapshot.
+            if is_creation {
+                attempts.give_up();
+            }
+            return Err(reason.into());
+        }
+        let write_result = self.patch_status(id, content.status_patch_for(&response)).await;
+        if let Err(ReconcileError::ObjectDeleted) = write_result {
+            let message = format!(
+                "the content of snapshot {} was removed during the call; if nobody needs the \
+                 snapshot, delete it in the storage system",
+                response.snapshot.snapshot_id
+            );
+            let content_ref = id.object_reference::<SnapshotContent>(&self.kind());
+            self.context.events.report_leak(content_ref, &message);
+        }
+        write_result?;
+        if !response.snapshot.ready_to_use {
+            self.remove_creation_mark(content).await?;
+            return Err(ReconcileError::Pending("the snapshot is not ready yet"));
+        }
+        // A new step begins, so that a later failure does not mark the snapshot as not ready.
+        attempts.begin_step("unmark", &id.uid)?;
+        let snapshot_id = &response.snapshot.snapshot_id;
+        tracing::info!(content = %id.key, snapshot = snapshot_id, "snapshot ready");
+        self.on_capacity_changed();
+        self.remove_creation_mark(content).await
     }
 
     /// Calls the driver to create a content's snapshot or group snapshot. The same call is repeated
@@ -207,36 +206,32 @@ impl SnapshotReconciler {
         content: &SnapshotContent,
         volumes: SourceVolumes<'_>,
     ) -> Result<SnapshotResponse, ReconcileError> {
-        let (ControllerContext { client, config, .. }, id) =
-            (&self.context, &ObjectId::from_object(content));
+        let ControllerContext { client, config, driver, .. } = &self.context;
         self.check_driver()?;
-        let Some(class) = self.class_parameters(content).await? else {
-            let (kind, name) = (
-                self.kind().class_resource().kind,
-                content.spec.class_name.as_deref().unwrap_or_default(),
-            );
-            return Err(format!("{kind} {name:?} does not exist").into());
+        let Some(class_parameters) = self.class_parameters(content).await? else {
+            let class_kind = self.kind().class_resource().kind;
+            let class_name = content.spec.class_name.as_deref().unwrap_or_default();
+            return Err(format!("{class_kind} {class_name:?} does not exist").into());
         };
-        let (name, parameters) = content.name_and_parameters(&class, config)?;
+        let (name, parameters) = content.name_and_parameters(&class_parameters, config)?;
         let secrets = secrets::read_secret(client, content.secret_ref().as_ref()).await?;
-        // The snapshot-controller adds it too, but maybe only after somebody has deleted the object.
+        // The snapshot-controller also adds the finalizer, but perhaps only after somebody has
+        // deleted the content.
         self.set_finalizer(content, true).await?;
-        // If the response gets lost, the ID is unknown with which the snapshot can be deleted.
+        // If the response gets lost, the mark shows that a snapshot with an unknown ID may exist.
         if content.saved_handle().is_none() {
-            self.patch_content(id, content.creation_mark_patch(true)).await?;
+            let id = ObjectId::from_object(content);
+            self.patch_content(&id, content.creation_mark_patch(true)).await?;
         }
-        let response =
+        let result =
             driver_calls::create_snapshot(&self.context, volumes, name, parameters, secrets).await;
-        if let Err(ReconcileError::Driver(code, _)) = response
-            && !snapshot_may_exist(
-                code,
-                content.has_creation_mark(),
-                self.context.driver.local_node().is_some(),
-            )
+        let runs_on_node = driver.local_node().is_some();
+        if let Err(ReconcileError::Driver(code, _)) = result
+            && !snapshot_may_exist(code, content.has_creation_mark(), runs_on_node)
         {
             self.remove_creation_mark(content).await?;
         }
-        response
+        result
     }
 
     /// Removes the "being created" mark from a snapshot content.
@@ -245,8 +240,8 @@ impl SnapshotReconciler {
     /// [`Self::create_or_poll`] may have added the mark since.
     async fn remove_creation_mark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
         if content.has_creation_mark() || content.saved_handle().is_none() {
-            self.patch_content(&ObjectId::from_object(content), content.creation_mark_patch(false))
-                .await?;
+            let id = ObjectId::from_object(content);
+            self.patch_content(&id, content.creation_mark_patch(false)).await?;
         }
         Ok(())
     }
@@ -260,24 +255,23 @@ impl SnapshotReconciler {
         content: &SnapshotContent,
         handle: SnapshotHandle<'_>,
     ) -> Result<SnapshotResponse, ReconcileError> {
-        let id = handle.id().to_owned();
-        let mut response = self
-            .find_existing(content, handle)
-            .await?
-            .ok_or_else(|| format!("snapshot {id} not found"))?;
-        response.snapshot.snapshot_id = id;
-        // Such a driver cannot be asked, and says it only with the group. Writing that it is not ready
-        // could undo what the snapshot-controller has just written.
+        let snapshot_id = handle.id().to_owned();
+        let Some(mut response) = self.find_existing(content, handle).await? else {
+            return Err(format!("snapshot {snapshot_id} not found").into());
+        };
+        response.snapshot.snapshot_id = snapshot_id;
+        // A driver without ListSnapshots reports a member's readiness only with the group. The
+        // status is not set to unready, because that could undo a write of the snapshot-controller.
         if content.is_created_with_group()
             && !self.context.driver.has_capability(ControllerCapability::ListSnapshots)
-            && self.groups.must_wait_for_group(&self.context, content).await?
+            && self.unready_groups.must_wait_for_group(&self.context, content).await?
         {
             return Err(ReconcileError::Pending("its group is not ready yet"));
         }
         if !response.snapshot.group_snapshot_id.is_empty() && !content.is_group_member() {
             let metadata = json!({"uid": content.uid(), "labels": {IMPORTED_MEMBER_LABEL: "yes"}});
-            self.patch_content(&ObjectId::from_object(content), json!({"metadata": metadata}))
-                .await?;
+            let id = ObjectId::from_object(content);
+            self.patch_content(&id, json!({"metadata": metadata})).await?;
         }
         Ok(response)
     }
@@ -289,11 +283,13 @@ impl SnapshotReconciler {
         handle: SnapshotHandle<'_>,
     ) -> Result<(), ReconcileError> {
         self.check_driver()?;
-        // Without it, a driver could look in another account and find nothing to delete.
-        let secrets =
-            secrets::read_secret(&self.context.client, content.secret_ref().as_ref()).await?;
+        // A missing Secret is an error. Without the Secret, a driver could search another account,
+        // find nothing to delete, and return success.
+        let secret_ref = content.secret_ref();
+        let secrets = secrets::read_secret(&self.context.client, secret_ref.as_ref()).await?;
         let result = driver_calls::delete_snapshot(&self.context, handle.clone(), secrets).await;
-        // So drivers refuse the member of a group whose label is missing. It goes with its group.
+        // Drivers return INVALID_ARGUMENT for a member of a group, which reaches this point if its
+        // label is missing. That is not an error, because the member is deleted with its group.
         if let Err(ReconcileError::Driver(Code::InvalidArgument, _)) = result
             && let Ok(Some(SnapshotResponse { snapshot, .. })) =
                 self.find_existing(content, handle.clone()).await
@@ -311,10 +307,9 @@ impl SnapshotReconciler {
     /// Checks that the driver supports this reconciler's kind of snapshots, and that it is ready.
     fn check_driver(&self) -> Result<(), ReconcileError> {
         let ControllerContext { driver, driver_watch, .. } = &self.context;
+        let has_snapshots = driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
         match self.kind() {
-            SnapshotKind::Single
-                if !driver.has_capability(ControllerCapability::CreateDeleteSnapshot) =>
-            {
+            SnapshotKind::Single if !has_snapshots => {
                 Err("the driver does not support snapshots".into())
             }
             SnapshotKind::Group(_) if !driver.has_group_snapshots => {
@@ -331,17 +326,13 @@ impl SnapshotReconciler {
         &self,
         content: &SnapshotContent,
     ) -> Result<Option<BTreeMap<String, String>>, ReconcileError> {
-        let Some(name) = content.spec.class_name.as_ref().filter(|it| !it.is_empty()) else {
+        let Some(name) = content.spec.class_name.as_ref().filter(|name| !name.is_empty()) else {
             return Ok(None);
         };
-        let classes = Api::<DynamicObject>::all_with(
-            self.context.client.clone(),
-            &self.kind().class_resource(),
-        );
-        Ok(classes
-            .get_opt(name)
-            .await?
-            .map(|it| from_value(it.data["parameters"].clone()).unwrap_or_default()))
+        let resource = self.kind().class_resource();
+        let class_api = Api::<DynamicObject>::all_with(self.context.client.clone(), &resource);
+        let Some(class) = class_api.get_opt(name).await? else { return Ok(None) };
+        Ok(Some(from_value(class.data["parameters"].clone()).unwrap_or_default()))
     }
 
     /// Adds or removes the finalizer that keeps a snapshot content until its snapshot is deleted.
@@ -350,22 +341,17 @@ impl SnapshotReconciler {
         content: &SnapshotContent,
         is_wanted: bool,
     ) -> Result<(), ReconcileError> {
-        let (name, uid) = (content.name_any(), content.metadata.uid.as_deref());
-        set_custom_resource_finalizer(
-            &self.content_api(),
-            &name,
-            uid,
-            content.kind_names().finalizer,
-            is_wanted,
-        )
-        .await
+        let name = content.name_any();
+        let uid = content.metadata.uid.as_deref();
+        let finalizer = content.kind_names().finalizer;
+        set_custom_resource_finalizer(&self.content_api(), &name, uid, finalizer, is_wanted).await
     }
 
     /// Merges fields into the status of a snapshot content.
     async fn patch_status(&self, id: &ObjectId, status: Value) -> Result<(), ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
-        let saved = self.content_api().patch_status(&id.key.name, &patch).await;
-        saved.map(drop).map_err(ReconcileError::from_write_error)
+        let result = self.content_api().patch_status(&id.key.name, &patch).await;
+        result.map(drop).map_err(ReconcileError::from_write_error)
     }
 
     /// Tells the capacity publisher that a snapshot has changed this node's free space.
@@ -387,11 +373,11 @@ impl SnapshotReconciler {
 /// Returns whether a snapshot may exist although CreateSnapshot has failed with `code`.
 ///
 /// `had_unknown_outcome` says that the outcome of an earlier call is still unknown.
-fn snapshot_may_exist(code: Code, was_uncertain: bool, is_on_node: bool) -> bool {
+fn snapshot_may_exist(code: Code, had_unknown_outcome: bool, runs_on_node: bool) -> bool {
     match code {
-        // A snapshot for which a node's disk has no space must stay deletable. A cloud also returns this code
-        // when its rate limit is reached after the snapshot was made.
-        Code::ResourceExhausted => was_uncertain || !is_on_node,
+        // On a node, this code means a full disk, and the content must stay deletable. A cloud also
+        // returns this code if its rate limit is reached after the snapshot was taken.
+        Code::ResourceExhausted => had_unknown_outcome || !runs_on_node,
         code => UNKNOWN_OUTCOME_CODES.contains(&code),
     }
 }
@@ -402,12 +388,14 @@ mod tests {
 
     #[test]
     fn a_snapshot_may_exist_only_after_an_unknown_outcome_or_resource_exhausted() {
-        for code in 1..=16 {
-            let (code, is_uncertain) = (Code::from(code), [1, 4, 10, 14].contains(&code));
-            assert_eq!(snapshot_may_exist(code, false, true), is_uncertain, "{code:?}");
-            let is_uncertain = is_uncertain || code == Code::ResourceExhausted;
-            assert_eq!(snapshot_may_exist(code, true, true), is_uncertain, "{code:?}");
-            assert_eq!(snapshot_may_exist(code, false, false), is_uncertain, "{code:?}");
+        for number in 1..=16 {
+            let code = Code::from(number);
+            // These are CANCELLED, DEADLINE_EXCEEDED, ABORTED and UNAVAILABLE.
+            let is_outcome_unknown = [1, 4, 10, 14].contains(&number);
+            assert_eq!(snapshot_may_exist(code, false, true), is_outcome_unknown, "{code:?}");
+            let may_exist = is_outcome_unknown || code == Code::ResourceExhausted;
+            assert_eq!(snapshot_may_exist(code, true, true), may_exist, "{code:?}");
+            assert_eq!(snapshot_may_exist(code, false, false), may_exist, "{code:?}");
         }
     }
 }

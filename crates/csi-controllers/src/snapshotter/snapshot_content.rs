@@ -50,69 +50,52 @@ pub(super) enum SnapshotStep<'a> {
 impl SnapshotContent {
     /// Decides the next action for this content. A content of another driver or node needs none.
     pub(super) fn next_step(&self, driver: &DriverInfo) -> SnapshotStep<'_> {
-        let (owner, names) =
-            (driver.owner_of_snapshot_content(&self.spec.driver, self), self.kind_names());
-        let (ObjectOwner::ThisProcess | ObjectOwner::UnspecifiedNode, Some(source)) =
-            (owner, self.origin())
-        else {
+        let owner = driver.owner_of_snapshot_content(&self.spec.driver, self);
+        if matches!(owner, ObjectOwner::OtherDriver | ObjectOwner::OtherNode) {
             return SnapshotStep::Nothing;
-        };
-        let is_unfinished = self.has_creation_mark();
-        let is_unbound =
-            matches!(source, SnapshotOrigin::Existing(_)) && self.bound_snapshot_uid().is_none();
-        if self.metadata.deletion_timestamp.is_some()
-            && !is_unfinished
-            && (is_unbound || self.annotations().contains_key(names.being_deleted))
-        {
-            if !self.finalizers().iter().any(|it| it == names.finalizer) {
-                return SnapshotStep::Nothing;
-            }
-            // Any node may do this, also if the snapshot is nowhere. A member goes with its group.
-            if self.spec.deletion_policy != "Delete"
-                || self.is_group_member()
-                || self.saved_handle().is_none()
-            {
-                return SnapshotStep::Delete(None);
-            }
-            if owner == ObjectOwner::ThisProcess {
-                return SnapshotStep::Delete(self.saved_handle());
-            }
+        }
+        let Some(origin) = self.origin() else { return SnapshotStep::Nothing };
+        if self.is_ready_for_deletion(&origin) {
+            return self.deletion_step(owner);
         }
         if owner != ObjectOwner::ThisProcess {
             return SnapshotStep::Adopt;
         }
         if self.status.as_ref().is_some_and(|status| status.ready_to_use == Some(true)) {
-            return if is_unfinished {
-                SnapshotStep::RemoveCreationMark
-            } else {
-                SnapshotStep::Nothing
+            if self.has_creation_mark() {
+                return SnapshotStep::RemoveCreationMark;
+            }
+            return SnapshotStep::Nothing;
+        }
+        // A member's snapshot is created with its group, so it is only checked.
+        if self.is_created_with_group() {
+            return match self.saved_handle() {
+                Some(handle) => SnapshotStep::Make(SnapshotOrigin::Existing(handle)),
+                None => SnapshotStep::Nothing,
             };
         }
-        if self.is_created_with_group() {
-            return self.saved_handle().map_or(SnapshotStep::Nothing, |it| {
-                SnapshotStep::Make(SnapshotOrigin::Existing(it))
-            });
-        }
-        SnapshotStep::Make(source)
+        SnapshotStep::Make(origin)
     }
 
     /// Returns the source that this content's spec names, or None if `spec.source` is invalid.
     pub(super) fn origin(&self) -> Option<SnapshotOrigin<'_>> {
         let source = &self.spec.source;
-        Some(
-            match (&source.volume_handle, &source.snapshot_handle, &source.group_snapshot_handles) {
-                (Some(volume), None, None) => SnapshotOrigin::New(SourceVolumes::Single(volume)),
-                (None, Some(id), None) => SnapshotOrigin::Existing(SnapshotHandle::Single(id)),
-                (None, None, Some(it)) => SnapshotOrigin::Existing(SnapshotHandle::Group(
-                    &it.volume_group_snapshot_handle,
-                    it.volume_snapshot_handles.clone(),
-                )),
-                (None, None, None) if self.is_group() => {
-                    SnapshotOrigin::New(SourceVolumes::Group(&source.volume_handles))
-                }
-                _ => return None,
-            },
-        )
+        match (&source.volume_handle, &source.snapshot_handle, &source.group_snapshot_handles) {
+            (Some(volume_handle), None, None) => {
+                Some(SnapshotOrigin::New(SourceVolumes::Single(volume_handle)))
+            }
+            (None, Some(snapshot_handle), None) => {
+                Some(SnapshotOrigin::Existing(SnapshotHandle::Single(snapshot_handle)))
+            }
+            (None, None, Some(group)) => Some(SnapshotOrigin::Existing(SnapshotHandle::Group(
+                &group.volume_group_snapshot_handle,
+                group.volume_snapshot_handles.clone(),
+            ))),
+            (None, None, None) if self.is_group() => {
+                Some(SnapshotOrigin::New(SourceVolumes::Group(&source.volume_handles)))
+            }
+            _ => None,
+        }
     }
 
     /// Returns the driver's ID of the snapshot from this content's status, or None if no ID has
@@ -122,15 +105,14 @@ impl SnapshotContent {
         if !self.is_group() {
             return status.snapshot_handle.as_deref().map(SnapshotHandle::Single);
         }
-        let members = match &self.spec.source.group_snapshot_handles {
+        let member_ids = match &self.spec.source.group_snapshot_handles {
             Some(imported) => imported.volume_snapshot_handles.clone(),
-            None => status
-                .volume_snapshot_info_list
-                .iter()
-                .map(|it| it.snapshot_handle.clone())
-                .collect(),
+            None => {
+                let members = status.volume_snapshot_info_list.iter();
+                members.map(|member| member.snapshot_handle.clone()).collect()
+            }
         };
-        Some(SnapshotHandle::Group(status.volume_group_snapshot_handle.as_ref()?, members))
+        Some(SnapshotHandle::Group(status.volume_group_snapshot_handle.as_ref()?, member_ids))
     }
 
     /// Returns the finalizer, annotation and field names for this kind of content.
@@ -140,10 +122,12 @@ impl SnapshotContent {
 
     /// Returns whether this content is a single snapshot that belongs to a group snapshot.
     pub(super) fn is_group_member(&self) -> bool {
-        let has_group =
-            self.status.as_ref().is_some_and(|it| it.volume_group_snapshot_handle.is_some());
+        let has_group_in_status = self
+            .status
+            .as_ref()
+            .is_some_and(|status| status.volume_group_snapshot_handle.is_some());
         !self.is_group()
-            && (has_group
+            && (has_group_in_status
                 || self.annotations().contains_key(GROUP_MEMBER_ANNOTATION)
                 || self.labels().contains_key(IMPORTED_MEMBER_LABEL))
     }
@@ -157,14 +141,13 @@ impl SnapshotContent {
     /// Returns whether this content has the "being created" mark, which means that the driver may
     /// have created a snapshot whose ID is not saved yet.
     pub(super) fn has_creation_mark(&self) -> bool {
-        [self.labels(), self.annotations()]
-            .iter()
-            .any(|it| it.contains_key(self.kind_names().being_created))
+        let key = self.kind_names().being_created;
+        self.labels().contains_key(key) || self.annotations().contains_key(key)
     }
 
     /// Builds the merge patch that adds or removes the "being created" label and annotation.
-    pub(super) fn creation_mark_patch(&self, is_unfinished: bool) -> Value {
-        let mark = json!({self.kind_names().being_created: is_unfinished.then_some("yes")});
+    pub(super) fn creation_mark_patch(&self, is_marked: bool) -> Value {
+        let mark = json!({self.kind_names().being_created: is_marked.then_some("yes")});
         json!({"metadata": {"uid": self.metadata.uid, "labels": mark, "annotations": mark}})
     }
 
@@ -173,62 +156,62 @@ impl SnapshotContent {
     /// Fails if the class has an unknown reserved parameter, or if the content is not bound.
     pub(super) fn name_and_parameters(
         &self,
-        class: &BTreeMap<String, String>,
+        class_parameters: &BTreeMap<String, String>,
         config: &ResolvedConfig,
     ) -> Result<(String, HashMap<String, String>), String> {
-        if let Some(key) = find_unknown_parameter(class, &[], &SECRET_PURPOSES) {
+        if let Some(key) = find_unknown_parameter(class_parameters, &[], &SECRET_PURPOSES) {
             return Err(format!("the snapshot class has an unknown parameter {key}"));
         }
-        let object = self.kind_names().object;
-        let uid = self
-            .bound_snapshot_uid()
-            .ok_or_else(|| format!("the content is not bound to a {object}"))?;
-        let mut parameters = parameters_for_driver(class);
+        let user_kind = self.kind_names().user_kind;
+        let Some(uid) = self.bound_snapshot_uid() else {
+            return Err(format!("the content is not bound to a {user_kind}"));
+        };
+        let mut parameters = parameters_for_driver(class_parameters);
         if config.extra_create_metadata {
             let ObjectReference { name, namespace, .. } = self.spec.snapshot_ref.clone();
-            let names = [
+            for (suffix, value) in [
                 ("/name", name),
                 ("/namespace", namespace),
                 ("content/name", self.metadata.name.clone()),
-            ];
-            parameters.extend(names.map(|(key, it)| {
-                (format!("{RESERVED_PARAMETER_PREFIX}{object}{key}"), it.unwrap_or_default())
-            }));
+            ] {
+                let key = format!("{RESERVED_PARAMETER_PREFIX}{user_kind}{suffix}");
+                parameters.insert(key, value.unwrap_or_default());
+            }
         }
-        let names = if self.is_group() {
+        let name_format = if self.is_group() {
             &config.group_snapshot_name_format
         } else {
             &config.snapshot_name_format
         };
-        Ok((name_from_uid(&names.prefix, uid, names.uid_digits), parameters))
+        Ok((name_from_uid(&name_format.prefix, uid, name_format.uid_digits), parameters))
     }
 
     /// Returns the Secret for creating and deleting the snapshot, from this content's annotations.
     pub(super) fn secret_ref(&self) -> Option<SecretReference> {
-        secrets::secret_ref_from_annotations(self, self.kind_names().secret)
+        secrets::secret_ref_from_annotations(self, self.kind_names().secret_annotations)
     }
 
     /// Checks that the driver's response contains the snapshot IDs that this content has saved.
     ///
     /// A new snapshot has the data of a later time, so it must not replace a lost snapshot.
     pub(super) fn check_same_snapshot(&self, response: &SnapshotResponse) -> Result<(), String> {
-        let Some(saved) = self.saved_handle() else { return Ok(()) };
-        let (mut old, mut new) = (vec![saved.id()], vec![&*response.snapshot.snapshot_id]);
-        if let SnapshotHandle::Group(_, members) = &saved
+        let Some(saved_handle) = self.saved_handle() else { return Ok(()) };
+        let mut saved_ids = vec![saved_handle.id()];
+        let mut returned_ids = vec![&*response.snapshot.snapshot_id];
+        if let SnapshotHandle::Group(_, member_ids) = &saved_handle
             && response.snapshot.ready_to_use
             && !response.members.is_empty()
         {
-            old.extend(members.iter().map(String::as_str));
-            new.extend(response.members.iter().map(|member| &*member.snapshot_id));
+            saved_ids.extend(member_ids.iter().map(String::as_str));
+            returned_ids.extend(response.members.iter().map(|member| &*member.snapshot_id));
         }
-        let Some(lost) = old.iter().find(|id| !id.is_empty() && !new.contains(id)) else {
-            return Ok(());
-        };
+        let lost_id = saved_ids.iter().find(|id| !id.is_empty() && !returned_ids.contains(id));
+        let Some(lost_id) = lost_id else { return Ok(()) };
         Err(format!(
-            "expected snapshot {lost}, got {}; the first snapshot may be lost, so delete this {}, \
-             delete the new snapshot in the storage system, and take another",
-            new.join(", "),
-            self.kind_names().object
+            "expected snapshot {lost_id}, got {}; the first snapshot may be lost, so delete this \
+             {}, delete the new snapshot in the storage system, and take another",
+            returned_ids.join(", "),
+            self.kind_names().user_kind
         ))
     }
 
@@ -236,21 +219,22 @@ impl SnapshotContent {
     ///
     /// A snapshot ID, creation time or size that is already in the status is not overwritten.
     pub(super) fn status_patch_for(&self, response: &SnapshotResponse) -> Value {
-        let (old, snapshot) = (self.status.clone().unwrap_or_default(), &response.snapshot);
+        let old_status = self.status.clone().unwrap_or_default();
+        let snapshot = &response.snapshot;
         let mut status = json!({"readyToUse": snapshot.ready_to_use});
         if snapshot.ready_to_use {
             status["error"] = Value::Null;
         }
         if self.saved_handle().is_none() {
-            status[self.kind_names().handle] = json!(snapshot.snapshot_id);
+            status[self.kind_names().handle_field] = json!(snapshot.snapshot_id);
         }
-        if let Some(time) = creation_time(snapshot)
-            .filter(|_| old.creation_time.is_null() || old.creation_time == 0)
-        {
+        let lacks_creation_time =
+            old_status.creation_time.is_null() || old_status.creation_time == 0;
+        if lacks_creation_time && let Some(time) = creation_time(snapshot) {
             status["creationTime"] =
                 if self.is_group() { json!(Time(time)) } else { json!(unix_nanoseconds(time)) };
         }
-        if old.restore_size.is_none() && snapshot.size_bytes > 0 {
+        if old_status.restore_size.is_none() && snapshot.size_bytes > 0 {
             status["restoreSize"] = json!(snapshot.size_bytes);
         }
         if !response.members.is_empty() {
@@ -262,8 +246,43 @@ impl SnapshotContent {
     /// Builds the patch that clears the status after the snapshot was deleted in the driver, so
     /// that nobody restores the snapshot while the content still exists.
     pub(super) fn status_after_deletion(&self) -> Value {
-        let fields = [self.kind_names().handle, "readyToUse", "creationTime", "restoreSize"];
+        let fields = [self.kind_names().handle_field, "readyToUse", "creationTime", "restoreSize"];
         fields.into_iter().map(|field| (field, Value::Null)).collect()
+    }
+
+    /// Returns whether this content is being deleted and its deletion may proceed.
+    ///
+    /// The creation must be finished. The user's snapshot object must also be deleted, unless the
+    /// content is an imported content that was never bound.
+    fn is_ready_for_deletion(&self, origin: &SnapshotOrigin<'_>) -> bool {
+        let is_unbound_import =
+            matches!(origin, SnapshotOrigin::Existing(_)) && self.bound_snapshot_uid().is_none();
+        let is_user_object_deleted =
+            self.annotations().contains_key(self.kind_names().being_deleted);
+        self.metadata.deletion_timestamp.is_some()
+            && !self.has_creation_mark()
+            && (is_unbound_import || is_user_object_deleted)
+    }
+
+    /// Decides the next action for a content whose deletion may proceed.
+    fn deletion_step(&self, owner: ObjectOwner) -> SnapshotStep<'_> {
+        let finalizer = self.kind_names().finalizer;
+        if !self.finalizers().iter().any(|name| name == finalizer) {
+            return SnapshotStep::Nothing;
+        }
+        // If the driver has nothing to delete, any node may remove the finalizer, even if no node
+        // has the snapshot. A member of a group is deleted with its group.
+        if self.spec.deletion_policy != "Delete"
+            || self.is_group_member()
+            || self.saved_handle().is_none()
+        {
+            return SnapshotStep::Delete(None);
+        }
+        if owner == ObjectOwner::ThisProcess {
+            SnapshotStep::Delete(self.saved_handle())
+        } else {
+            SnapshotStep::Adopt
+        }
     }
 
     /// Returns whether this content is a VolumeGroupSnapshotContent, judging by its source.
@@ -396,80 +415,100 @@ mod tests {
             (&[], create()),
             (&[add_creation_mark], create()),
             (&[set_failed], create()),
-            (&[set_ready, |it| it["status"]["readyToUse"] = json!(false)], create()),
+            (&[set_ready, |content| content["status"]["readyToUse"] = json!(false)], create()),
             (&[set_ready, add_creation_mark], SnapshotStep::RemoveCreationMark),
             (&[set_ready], SnapshotStep::Nothing),
-            // Deletion
+            // The content is being deleted.
             (
                 &[set_ready, mark_as_deleted],
                 SnapshotStep::Delete(Some(SnapshotHandle::Single("s1"))),
             ),
             (
-                &[set_ready, mark_as_deleted, |it| it["spec"]["deletionPolicy"] = json!("Retain")],
+                &[set_ready, mark_as_deleted, |content| {
+                    content["spec"]["deletionPolicy"] = json!("Retain");
+                }],
                 SnapshotStep::Delete(None),
             ),
             (&[set_failed, mark_as_deleted], SnapshotStep::Delete(None)),
             (&[mark_as_deleted], SnapshotStep::Delete(None)),
-            // It is uncertain whether there is a snapshot.
+            // A snapshot may exist, so its creation is finished before the deletion.
             (&[mark_as_deleted, add_creation_mark], create()),
             (&[set_failed, mark_as_deleted, add_creation_mark], create()),
             // The snapshot-controller has overwritten our annotation.
             (&[set_failed, add_creation_mark, keep_only_deletion_annotation], create()),
             (&[set_ready, mark_as_deleted, add_creation_mark], SnapshotStep::RemoveCreationMark),
             (
-                &[set_ready, mark_as_deleted, |it| it["metadata"]["finalizers"] = json!(null)],
+                &[set_ready, mark_as_deleted, |content| {
+                    content["metadata"]["finalizers"] = json!(null);
+                }],
                 SnapshotStep::Nothing,
             ),
             // The VolumeSnapshot still exists.
             (
-                &[set_ready, mark_as_deleted, |it| it["metadata"]["annotations"] = json!(null)],
+                &[set_ready, mark_as_deleted, |content| {
+                    content["metadata"]["annotations"] = json!(null);
+                }],
                 SnapshotStep::Nothing,
             ),
-            // Others
+            // The content belongs to another node or driver, is a group member, or has no source.
             (
-                &[|it| it["metadata"]["labels"][MANAGED_BY_LABEL] = json!("node-2")],
+                &[|content| content["metadata"]["labels"][MANAGED_BY_LABEL] = json!("node-2")],
                 SnapshotStep::Nothing,
             ),
-            (&[|it| it["spec"]["driver"] = json!("other")], SnapshotStep::Nothing),
+            (&[|content| content["spec"]["driver"] = json!("other")], SnapshotStep::Nothing),
             (&[add_to_group], SnapshotStep::Nothing),
             (&[add_to_group, set_ready, mark_as_deleted], SnapshotStep::Delete(None)),
             (
-                &[add_to_group, |it| it["status"] = json!({"snapshotHandle": "s1"})],
+                &[add_to_group, |content| content["status"] = json!({"snapshotHandle": "s1"})],
                 SnapshotStep::Make(SnapshotOrigin::Existing(SnapshotHandle::Single("s1"))),
             ),
-            (&[|it| it["spec"] = json!({"driver": "loop.csi.internal"})], SnapshotStep::Nothing),
+            (
+                &[|content| content["spec"] = json!({"driver": "loop.csi.internal"})],
+                SnapshotStep::Nothing,
+            ),
         ];
         for (index, (changes, expected)) in cases.into_iter().enumerate() {
-            let content = example_content(|it| changes.iter().for_each(|change| change(it)));
+            let content =
+                example_content(|content| changes.iter().for_each(|change| change(content)));
             assert_eq!(content.next_step(&DriverInfo::example()), expected, "{index}");
         }
     }
 
     #[test]
     fn an_imported_snapshot_is_adopted_first_and_deleted_only_if_it_has_the_finalizer() {
-        let step = |changes: &[fn(&mut Value)]| {
-            let content = example_content(|it| changes.iter().for_each(|change| change(it)));
+        let step_after = |changes: &[fn(&mut Value)]| {
+            let content =
+                example_content(|content| changes.iter().for_each(|change| change(content)));
             format!("{:?}", content.next_step(&DriverInfo::example()))
         };
-        let labelled: fn(&mut Value) =
-            |it| it["metadata"]["labels"] = json!({MANAGED_BY_LABEL: "node-1"});
-        assert_eq!(step(&[make_imported]), "Adopt");
-        assert_eq!(step(&[make_imported, labelled]), r#"Make(Existing(Single("s1")))"#);
-        assert_eq!(step(&[make_imported, labelled, set_ready]), "Nothing");
-        // The snapshot stays if nothing has protected it.
-        assert_eq!(step(&[make_imported, labelled, set_ready, mark_as_deleted]), "Nothing");
-        let protected: fn(&mut Value) = |it| {
-            it["metadata"]["finalizers"] = json!([SINGLE_SNAPSHOT_NAMES.finalizer]);
-            it["metadata"]["annotations"] = json!(null);
+        let add_node_label: fn(&mut Value) =
+            |content| content["metadata"]["labels"] = json!({MANAGED_BY_LABEL: "node-1"});
+        assert_eq!(step_after(&[make_imported]), "Adopt");
+        assert_eq!(step_after(&[make_imported, add_node_label]), r#"Make(Existing(Single("s1")))"#);
+        assert_eq!(step_after(&[make_imported, add_node_label, set_ready]), "Nothing");
+        // Without the finalizer, the snapshot is not deleted in the driver.
+        assert_eq!(
+            step_after(&[make_imported, add_node_label, set_ready, mark_as_deleted]),
+            "Nothing"
+        );
+        let add_finalizer: fn(&mut Value) = |content| {
+            content["metadata"]["finalizers"] = json!([SINGLE_SNAPSHOT_NAMES.finalizer]);
+            content["metadata"]["annotations"] = json!(null);
         };
-        let deleted = step(&[make_imported, labelled, set_ready, mark_as_deleted, protected]);
+        let deleted =
+            step_after(&[make_imported, add_node_label, set_ready, mark_as_deleted, add_finalizer]);
         assert_eq!(deleted, r#"Delete(Some(Single("s1")))"#);
-        // No node may have it, for example because its ID was mistyped.
-        let deleted = step(&[make_imported, mark_as_deleted, protected]);
+        // Perhaps no node has the snapshot, for example because its ID was mistyped.
+        let deleted = step_after(&[make_imported, mark_as_deleted, add_finalizer]);
         assert_eq!(deleted, "Delete(None)");
-        assert_eq!(step(&[make_imported, set_ready, mark_as_deleted, protected]), "Adopt");
-        let retained = |it: &mut Value| it["spec"]["deletionPolicy"] = json!("Retain");
-        let deleted = step(&[make_imported, mark_as_deleted, protected, retained]);
+        assert_eq!(
+            step_after(&[make_imported, set_ready, mark_as_deleted, add_finalizer]),
+            "Adopt"
+        );
+        let set_retain_policy =
+            |content: &mut Value| content["spec"]["deletionPolicy"] = json!("Retain");
+        let deleted =
+            step_after(&[make_imported, mark_as_deleted, add_finalizer, set_retain_policy]);
         assert_eq!(deleted, "Delete(None)");
     }
 

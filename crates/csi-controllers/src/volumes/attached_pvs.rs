@@ -22,23 +22,23 @@ use crate::api::watch_index::WatchIndex;
 /// The set of PVs that have a VolumeAttachment, for all drivers. Clones share the same set.
 #[derive(Clone, Default)]
 pub(crate) struct AttachedPvs {
-    /// Empty for an inline volume.
-    volumes: WatchIndex<Box<str>>,
-    /// The resource version up to which `volumes` is known to be complete.
-    version: Arc<AtomicU64>,
-    /// Workers that doubt the watch at the same time share one request.
-    checking: Arc<Mutex<()>>,
+    /// The PV name of each VolumeAttachment. The name is empty for an inline volume.
+    pv_names: WatchIndex<Box<str>>,
+    /// The resource version up to which `pv_names` is known to be complete.
+    complete_version: Arc<AtomicU64>,
+    /// The lock that makes workers check the watch one at a time, so that they share one request.
+    check_lock: Arc<Mutex<()>>,
 }
 
 impl AttachedPvs {
     /// Updates the set with an event from the watch of VolumeAttachments.
     pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
-        self.volumes.update(event, |attachment| Some(pv_name_of(attachment).into()));
+        self.pv_names.update(event, |attachment| Some(pv_name_of(attachment).into()));
         match event {
-            Event::Init => self.version.store(0, Relaxed),
+            Event::Init => self.complete_version.store(0, Relaxed),
             Event::Apply(attachment) | Event::Delete(attachment) => {
-                self.version
-                    .fetch_max(parse_resource_version(attachment.resource_version()), Relaxed);
+                let version = parse_resource_version(attachment.resource_version());
+                self.complete_version.fetch_max(version, Relaxed);
             }
             Event::InitApply(_) | Event::InitDone => {}
         }
@@ -50,12 +50,12 @@ impl AttachedPvs {
     pub(crate) async fn is_attached(
         &self,
         client: &Client,
-        volume: &str,
+        pv_name: &str,
     ) -> Result<bool, ReconcileError> {
-        if self.volumes.is_complete() {
-            return Ok(self.volumes.any_value(|it| **it == *volume));
+        if self.pv_names.is_complete() {
+            return Ok(self.pv_names.any_value(|attached_pv| **attached_pv == *pv_name));
         }
-        // The user has to know if a missing permission is the cause.
+        // If the watch lacks an RBAC permission, this request fails too and tells the user why.
         Api::<VolumeAttachment>::all(client.clone()).list(&ListParams::default().limit(1)).await?;
         Err(ReconcileError::Pending("the VolumeAttachments are not known yet"))
     }
@@ -69,38 +69,41 @@ impl AttachedPvs {
     pub(crate) async fn is_attached_now(
         &self,
         client: &Client,
-        volume: &PersistentVolume,
+        pv: &PersistentVolume,
     ) -> Result<bool, ReconcileError> {
-        let (name, wanted) = (volume.name_any(), parse_resource_version(volume.resource_version()));
-        let _checking = self.checking.lock().await;
-        if self.is_attached(client, &name).await? {
+        let pv_name = pv.name_any();
+        let pv_version = parse_resource_version(pv.resource_version());
+        let _check_guard = self.check_lock.lock().await;
+        if self.is_attached(client, &pv_name).await? {
             return Ok(true);
         }
-        if wanted > 0 && self.version.load(Relaxed) >= wanted {
+        if pv_version > 0 && self.complete_version.load(Relaxed) >= pv_version {
             return Ok(false);
         }
+
         let query = ListParams::default().limit(PAGE_SIZE);
         let page = Api::<VolumeAttachment>::all(client.clone()).list(&query).await?;
-        let is_known = |attachment: &VolumeAttachment| {
-            self.volumes
-                .get(&attachment.name_any())
-                .is_some_and(|it| *it == *pv_name_of(attachment))
+        let is_in_watch = |attachment: &VolumeAttachment| {
+            let watched_pv = self.pv_names.get(&attachment.name_any());
+            watched_pv.is_some_and(|watched_pv| *watched_pv == *pv_name_of(attachment))
         };
-        // Beyond the first page, only the number can show what the watch has missed.
-        let rest = page.metadata.remaining_item_count.and_then(|count| count.try_into().ok());
-        let count = page.items.len() + rest.unwrap_or(0_usize);
-        if page.items.iter().all(is_known) && count <= self.volumes.len() {
-            self.version.fetch_max(parse_resource_version(page.metadata.resource_version), Relaxed);
-        } else if page.metadata.continue_.is_some_and(|token| !token.is_empty())
-            || page.items.iter().any(|attachment| pv_name_of(attachment) == name)
-        {
+        // Beyond the first page, only the total number can show that the watch has missed objects.
+        let remaining = page.metadata.remaining_item_count.and_then(|count| count.try_into().ok());
+        let total = page.items.len() + remaining.unwrap_or(0_usize);
+        let is_watch_current = page.items.iter().all(is_in_watch) && total <= self.pv_names.len();
+        if is_watch_current {
+            let list_version = parse_resource_version(page.metadata.resource_version);
+            self.complete_version.fetch_max(list_version, Relaxed);
+            return self.is_attached(client, &pv_name).await;
+        }
+
+        let has_more_pages = page.metadata.continue_.is_some_and(|token| !token.is_empty());
+        if has_more_pages || page.items.iter().any(|attachment| pv_name_of(attachment) == pv_name) {
             return Err(ReconcileError::ApiServerUnavailable(
                 "the watch of VolumeAttachments is behind".to_owned(),
             ));
-        } else {
-            return Ok(false);
         }
-        self.is_attached(client, &name).await
+        Ok(false)
     }
 }
 

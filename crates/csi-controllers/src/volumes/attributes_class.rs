@@ -23,9 +23,9 @@ pub(crate) async fn read_attributes_class_parameters(
         return Err("the driver does not support VolumeAttributesClasses".into());
     }
     let kind = GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass");
-    let kind = ApiResource::from_gvk_with_plural(&kind, "volumeattributesclasses");
-    let classes = Api::<DynamicObject>::all_with(client.clone(), &kind);
-    let Some(class) = classes.get_opt(name).await? else {
+    let resource = ApiResource::from_gvk_with_plural(&kind, "volumeattributesclasses");
+    let class_api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+    let Some(class) = class_api.get_opt(name).await? else {
         return Err(format!("VolumeAttributesClass {name} does not exist").into());
     };
     if class.data["driverName"] != *driver.name {

@@ -27,11 +27,15 @@ pub(crate) enum CapacityChange {
 
 impl CapacityChange {
     /// Returns the capacity that is affected when a PV's volume is created, expanded or deleted.
-    pub(crate) fn from_pv(volume: &PersistentVolume) -> Self {
-        let spec = volume.spec.as_ref();
-        let nodes = spec.and_then(|it| it.node_affinity.clone()?.required).map(Self::Nodes);
-        let class = || spec?.storage_class_name.clone().map(Self::StorageClass);
-        nodes.or_else(class).unwrap_or(Self::Everything)
+    pub(crate) fn from_pv(pv: &PersistentVolume) -> Self {
+        let Some(spec) = &pv.spec else { return Self::Everything };
+        if let Some(selector) = spec.node_affinity.clone().and_then(|affinity| affinity.required) {
+            return Self::Nodes(selector);
+        }
+        match &spec.storage_class_name {
+            Some(class_name) => Self::StorageClass(class_name.clone()),
+            None => Self::Everything,
+        }
     }
 }
 

@@ -18,16 +18,16 @@ const NOT_CSI_ERROR: &str = "the PV is not a CSI volume";
 /// Returns the namespace of the PVC that a PV is or was bound to.
 ///
 /// The result is empty if the PV has no `claimRef`.
-pub(crate) fn pvc_namespace(volume: &PersistentVolume) -> &str {
-    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    claim.and_then(|claim| claim.namespace.as_deref()).unwrap_or_default()
+pub(crate) fn pvc_namespace(pv: &PersistentVolume) -> &str {
+    let claim_ref = pv.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+    claim_ref.and_then(|claim_ref| claim_ref.namespace.as_deref()).unwrap_or_default()
 }
 
 /// Returns the CSI source of a PV. An in-tree PV is translated first.
 pub(crate) fn csi_source(
-    volume: &PersistentVolume,
+    pv: &PersistentVolume,
 ) -> Result<Cow<'_, CSIPersistentVolumeSource>, String> {
-    let csi = match translated_spec(volume)? {
+    let csi = match translated_spec(pv)? {
         Cow::Borrowed(spec) => spec.csi.as_ref().map(Cow::Borrowed),
         Cow::Owned(spec) => spec.csi.map(Cow::Owned),
     };
@@ -38,24 +38,26 @@ pub(crate) fn csi_source(
 ///
 /// `default_fs_type` is used if the PV names no filesystem. The volume may not be formatted yet.
 pub(crate) fn volume_capability(
-    volume: &PersistentVolume,
+    pv: &PersistentVolume,
     driver: &DriverInfo,
     default_fs_type: &str,
 ) -> Result<VolumeCapability, String> {
-    let volume = translated_spec(volume)?;
-    let fs_type = volume.csi.as_ref().and_then(|csi| csi.fs_type.clone());
-    let fs_type = fs_type.filter(|it| !it.is_empty()).or(Some(default_fs_type.to_owned()));
-    let mount_flags = volume.mount_options.clone();
-    let access_type = Some(access_type(volume.volume_mode.as_deref(), fs_type, mount_flags));
-    // The request has only one mode, so it gets the most permissive mode.
-    let has = |mode: &str| volume.access_modes.iter().flatten().any(|it| it == mode);
-    let most = ["ReadWriteMany", "ReadOnlyMany", "ReadWriteOncePod"];
-    let mode = most.into_iter().find(|mode| has(mode));
-    if mode == Some("ReadOnlyMany") && has("ReadWriteOnce") {
+    let spec = translated_spec(pv)?;
+    let pv_fs_type = spec.csi.as_ref().and_then(|csi| csi.fs_type.as_deref());
+    let fs_type = pv_fs_type.filter(|fs_type| !fs_type.is_empty()).unwrap_or(default_fs_type);
+    let mount_flags = spec.mount_options.clone();
+    let access_type =
+        access_type(spec.volume_mode.as_deref(), Some(fs_type.to_owned()), mount_flags);
+
+    // A CSI request has only one access mode, so it gets the PV's most permissive mode.
+    let has_mode = |mode: &str| spec.access_modes.iter().flatten().any(|pv_mode| pv_mode == mode);
+    let most_permissive_first = ["ReadWriteMany", "ReadOnlyMany", "ReadWriteOncePod"];
+    let pv_mode = most_permissive_first.into_iter().find(|mode| has_mode(mode));
+    if pv_mode == Some("ReadOnlyMany") && has_mode("ReadWriteOnce") {
         return Err("CSI has no access mode for ReadWriteOnce and ReadOnlyMany together".to_owned());
     }
-    let mode = access_mode(mode.unwrap_or("ReadWriteOnce"), driver)?.into();
-    Ok(VolumeCapability { access_mode: Some(AccessMode { mode }), access_type })
+    let mode = access_mode(pv_mode.unwrap_or("ReadWriteOnce"), driver)?.into();
+    Ok(VolumeCapability { access_mode: Some(AccessMode { mode }), access_type: Some(access_type) })
 }
 
 /// Converts a Kubernetes volume mode into a CSI access type: a raw block device or a filesystem.
@@ -76,11 +78,11 @@ pub(crate) fn access_type(
 
 /// Converts a Kubernetes access mode into a CSI access mode that the driver supports.
 pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, String> {
-    let knows_single_node_modes =
+    let supports_single_node_modes =
         driver.has_capability(ControllerCapability::SingleNodeMultiWriter);
     Ok(match mode {
-        "ReadWriteOnce" if knows_single_node_modes => Mode::SingleNodeMultiWriter,
-        "ReadWriteOncePod" if knows_single_node_modes => Mode::SingleNodeSingleWriter,
+        "ReadWriteOnce" if supports_single_node_modes => Mode::SingleNodeMultiWriter,
+        "ReadWriteOncePod" if supports_single_node_modes => Mode::SingleNodeSingleWriter,
         "ReadWriteOnce" | "ReadWriteOncePod" => Mode::SingleNodeWriter,
         "ReadOnlyMany" => Mode::MultiNodeReaderOnly,
         "ReadWriteMany" => Mode::MultiNodeMultiWriter,
@@ -89,12 +91,11 @@ pub(crate) fn access_mode(mode: &str, driver: &DriverInfo) -> Result<Mode, Strin
 }
 
 /// Returns the spec of a PV, translated to CSI if the PV is an in-tree PV.
-fn translated_spec(volume: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
-    let spec = volume.spec.as_ref().ok_or(NOT_CSI_ERROR)?;
-    match InTreePlugin::from_pv_spec(spec) {
-        Some(kind) => Ok(Cow::Owned(kind.pv_to_csi(volume.clone())?.spec.ok_or(NOT_CSI_ERROR)?)),
-        None => Ok(Cow::Borrowed(spec)),
-    }
+fn translated_spec(pv: &PersistentVolume) -> Result<Cow<'_, PersistentVolumeSpec>, String> {
+    let spec = pv.spec.as_ref().ok_or(NOT_CSI_ERROR)?;
+    let Some(plugin) = InTreePlugin::from_pv_spec(spec) else { return Ok(Cow::Borrowed(spec)) };
+    let translated_pv = plugin.pv_to_csi(pv.clone())?;
+    Ok(Cow::Owned(translated_pv.spec.ok_or(NOT_CSI_ERROR)?))
 }
 
 #[cfg(test)]
@@ -107,14 +108,15 @@ mod tests {
             (vec!["ReadWriteOnce"], Ok(Mode::SingleNodeWriter)),
             (vec!["ReadWriteOnce", "ReadWriteMany"], Ok(Mode::MultiNodeMultiWriter)),
             (vec!["ReadOnlyMany", "ReadWriteMany"], Ok(Mode::MultiNodeMultiWriter)),
-            // The pod may want to write.
+            // A read-only mode would be wrong, because the pod may want to write.
             (vec!["ReadWriteOnce", "ReadOnlyMany"], Err(())),
         ] {
             let access_modes = Some(modes.iter().map(|mode| (*mode).to_owned()).collect());
             let spec = Some(PersistentVolumeSpec { access_modes, ..Default::default() });
-            let volume = PersistentVolume { spec, ..Default::default() };
-            let capability = volume_capability(&volume, &DriverInfo::example(), "");
-            let mode = capability.map(|it| it.access_mode.unwrap_or_default().mode());
+            let pv = PersistentVolume { spec, ..Default::default() };
+            let capability = volume_capability(&pv, &DriverInfo::example(), "");
+            let mode =
+                capability.map(|capability| capability.access_mode.unwrap_or_default().mode());
             assert_eq!(mode.map_err(drop), expected, "{modes:?}");
         }
     }

@@ -73,13 +73,13 @@ impl DriverInfo {
     /// external-provisioner puts the same labels on CSIStorageCapacity objects. We also put them on
     /// PVs, so that a node can list its own PVs.
     pub(crate) fn ownership_labels(&self) -> BTreeMap<String, String> {
-        let manager = self.local_node().map(|node| managed_by_label_value(&node.name));
+        let managed_by = match self.local_node() {
+            Some(node) => managed_by_label_value(&node.name),
+            None => UPSTREAM_MANAGER_NAME.to_owned(),
+        };
         BTreeMap::from([
             (DRIVER_NAME_LABEL.to_owned(), self.name.clone()),
-            (
-                "csi.storage.k8s.io/managed-by".to_owned(),
-                manager.unwrap_or_else(|| UPSTREAM_MANAGER_NAME.to_owned()),
-            ),
+            ("csi.storage.k8s.io/managed-by".to_owned(), managed_by),
         ])
     }
 
@@ -99,18 +99,18 @@ impl DriverInfo {
 /// Returns the value of the `managed-by` label for a node.
 ///
 /// A value that is too long for a label is shortened in the same way as by external-provisioner.
-fn managed_by_label_value(node: &str) -> String {
-    let name = format!("{UPSTREAM_MANAGER_NAME}-{node}");
-    if name.len() <= MAX_LABEL_VALUE_LENGTH {
-        return name;
+fn managed_by_label_value(node_name: &str) -> String {
+    let full_value = format!("{UPSTREAM_MANAGER_NAME}-{node_name}");
+    if full_value.len() <= MAX_LABEL_VALUE_LENGTH {
+        return full_value;
     }
-    match MAX_LABEL_VALUE_LENGTH.checked_sub(10 + node.len()) {
-        None | Some(0) => format!("{UPSTREAM_MANAGER_NAME}-{:08x}", fnv1a(&name)),
-        Some(rest) => format!(
-            "{}-{:08x}-{node}",
-            &UPSTREAM_MANAGER_NAME[..rest],
-            fnv1a(UPSTREAM_MANAGER_NAME)
-        ),
+    // The hash and its two dashes take 10 characters.
+    match MAX_LABEL_VALUE_LENGTH.checked_sub(10 + node_name.len()) {
+        None | Some(0) => format!("{UPSTREAM_MANAGER_NAME}-{:08x}", fnv1a(&full_value)),
+        Some(prefix_length) => {
+            let prefix = &UPSTREAM_MANAGER_NAME[..prefix_length];
+            format!("{prefix}-{:08x}-{node_name}", fnv1a(UPSTREAM_MANAGER_NAME))
+        }
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
     /// The node names and label values come from a test in external-provisioner.
     #[test]
     fn the_managed_by_label_shortens_long_node_names_as_external_provisioner_does() {
-        for (letters, expected) in [
+        for (suffix_length, expected) in [
             (1, "external-provisioner-nodea".to_owned()),
             (38, format!("external-provisioner-node{}", "a".repeat(38))),
             (39, format!("external-p-53f40b57-node{}", "a".repeat(39))),
@@ -151,7 +151,10 @@ mod tests {
             (49, "external-provisioner-a3607ff1".to_owned()),
             (63, "external-provisioner-df38e37f".to_owned()),
         ] {
-            assert_eq!(managed_by_label_value(&format!("node{}", "a".repeat(letters))), expected);
+            assert_eq!(
+                managed_by_label_value(&format!("node{}", "a".repeat(suffix_length))),
+                expected
+            );
         }
     }
 }

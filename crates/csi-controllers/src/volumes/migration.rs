@@ -38,12 +38,12 @@ impl InTreePlugin {
 
     /// Returns the in-tree plugin that a CSI driver replaces, if there is one.
     pub(crate) fn from_driver_name(csi_driver_name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.csi_driver_name() == csi_driver_name)
+        Self::ALL.into_iter().find(|plugin| plugin.csi_driver_name() == csi_driver_name)
     }
 
     /// Returns the in-tree plugin of a PV's volume source, or None for other sources, such as CSI.
     pub(crate) fn from_pv_spec(spec: &PersistentVolumeSpec) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| match kind {
+        Self::ALL.into_iter().find(|plugin| match plugin {
             Self::AwsEbs => spec.aws_elastic_block_store.is_some(),
             Self::GcePd => spec.gce_persistent_disk.is_some(),
             Self::AzureDisk => spec.azure_disk.is_some(),
@@ -100,44 +100,39 @@ impl InTreePlugin {
     /// Translates an in-tree PV into a CSI PV, for calls to the driver.
     ///
     /// The result must not be written back to the API server.
-    pub(crate) fn pv_to_csi(
-        self,
-        mut volume: PersistentVolume,
-    ) -> Result<PersistentVolume, String> {
-        let spec = volume.spec.get_or_insert_default();
+    pub(crate) fn pv_to_csi(self, mut pv: PersistentVolume) -> Result<PersistentVolume, String> {
+        let spec = pv.spec.get_or_insert_default();
         let source = match self {
-            Self::AwsEbs => aws::take_as_csi_source(&volume.metadata, spec)?,
-            Self::GcePd => gce::take_as_csi_source(&volume.metadata, spec)?,
+            Self::AwsEbs => aws::take_as_csi_source(&pv.metadata, spec)?,
+            Self::GcePd => gce::take_as_csi_source(&pv.metadata, spec)?,
             Self::AzureDisk => azure::take_as_csi_source(spec)?,
             _ => return Err(self.unsupported_error()),
         };
         check_handle_not_empty(&source.volume_handle)?;
-        spec.csi =
-            Some(CSIPersistentVolumeSource { driver: self.csi_driver_name().into(), ..source });
-        Ok(volume)
+        let driver = self.csi_driver_name().into();
+        spec.csi = Some(CSIPersistentVolumeSource { driver, ..source });
+        Ok(pv)
     }
 
     /// Translates a new CSI PV into the in-tree PV that is stored for an in-tree StorageClass.
     ///
     /// Secret references and most attributes are lost, because in-tree sources have no fields for
     /// them.
-    pub(crate) fn pv_from_csi(
-        self,
-        mut volume: PersistentVolume,
-    ) -> Result<PersistentVolume, String> {
+    pub(crate) fn pv_from_csi(self, mut pv: PersistentVolume) -> Result<PersistentVolume, String> {
         self.check_supported()?;
-        let spec = volume.spec.get_or_insert_default();
-        let source = spec.csi.take().filter(|source| source.driver == self.csi_driver_name());
-        let source =
-            source.ok_or_else(|| format!("expected a CSI volume of {}", self.csi_driver_name()))?;
+        let driver_name = self.csi_driver_name();
+        let spec = pv.spec.get_or_insert_default();
+        let Some(source) = spec.csi.take().filter(|source| source.driver == driver_name) else {
+            return Err(format!("expected a CSI volume of {driver_name}"));
+        };
         check_handle_not_empty(&source.volume_handle)?;
         match self {
-            Self::AwsEbs => aws::set_in_tree_source(&mut volume.metadata, spec, source)?,
-            Self::GcePd => gce::set_in_tree_source(&mut volume.metadata, spec, source)?,
+            Self::AwsEbs => aws::set_in_tree_source(&mut pv.metadata, spec, source)?,
+            Self::GcePd => gce::set_in_tree_source(&mut pv.metadata, spec, source)?,
             Self::AzureDisk => azure::set_in_tree_source(spec, source)?,
             _ => return Err(self.unsupported_error()),
         }
-        Ok(volume)
+        Ok(pv)
     }
 
     /// Fills in the missing parts of a translated volume handle from the ID of the volume's node.
@@ -183,10 +178,9 @@ fn check_handle_not_empty(handle: &str) -> Result<(), String> {
 ///
 /// If the StorageClass has both parameters, `csi.storage.k8s.io/fstype` keeps its value.
 fn move_fs_type_to_csi_parameter(class: &mut StorageClass) {
-    if let Some(parameters) = &mut class.parameters
-        && let Some((_, fs_type)) =
-            parameters.extract_if(.., |key, _| key.eq_ignore_ascii_case("fstype")).last()
-    {
+    let Some(parameters) = &mut class.parameters else { return };
+    let removed = parameters.extract_if(.., |key, _| key.eq_ignore_ascii_case("fstype")).last();
+    if let Some((_, fs_type)) = removed {
         parameters.entry("csi.storage.k8s.io/fstype".into()).or_insert(fs_type);
     }
 }
@@ -220,17 +214,17 @@ mod tests {
 
     /// Builds a node affinity with one term, which requires each label to have one of its values.
     fn node_affinity(labels: &[(&str, &[&str])]) -> Value {
-        let all: Value = labels
+        let requirements: Value = labels
             .iter()
             .map(|(key, values)| json!({"key": key, "operator": "In", "values": values}))
             .collect();
-        json!({"required": {"nodeSelectorTerms": [{"matchExpressions": all}]}})
+        json!({"required": {"nodeSelectorTerms": [{"matchExpressions": requirements}]}})
     }
 
     #[test]
     fn an_in_tree_storage_class_gets_the_parameters_and_zone_key_of_its_csi_driver() {
         let fs_type = "csi.storage.k8s.io/fstype";
-        for (kind, old, new) in [
+        for (plugin, in_tree, csi) in [
             (
                 AwsEbs,
                 storage_class(json!({"fsType": "xfs", "iopsPerGB": "9", "Zones": "a,b"}), None),
@@ -253,7 +247,7 @@ mod tests {
                 ),
             ),
         ] {
-            assert_eq!(kind.storage_class_to_csi(old), Ok(new));
+            assert_eq!(plugin.storage_class_to_csi(in_tree), Ok(csi));
         }
     }
 
@@ -271,62 +265,63 @@ mod tests {
 
     #[test]
     fn translating_an_in_tree_ebs_pv_to_csi_replaces_its_beta_topology_keys() {
-        let old = json!({
+        let in_tree = json!({
             "awsElasticBlockStore": {"volumeID": "aws://eu-west-1a/vol-1", "fsType": "xfs"},
             "nodeAffinity": node_affinity(&[(BETA_ZONE, &["a"]), ("failure-domain.beta.kubernetes.io/region", &["r"])]),
         });
-        let new = json!({
+        let csi = json!({
             "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1", "fsType": "xfs", "volumeAttributes": {"partition": "0"}},
             "nodeAffinity": node_affinity(&[(EBS_ZONE, &["a"]), (REGION, &["r"])]),
         });
-        assert_eq!(AwsEbs.pv_to_csi(pv_with(json!({}), old)), Ok(pv_with(json!({}), new)));
+        assert_eq!(AwsEbs.pv_to_csi(pv_with(json!({}), in_tree)), Ok(pv_with(json!({}), csi)));
     }
 
     #[test]
     fn translating_a_csi_ebs_pv_to_in_tree_adds_zone_and_region_labels() {
-        let new = json!({
+        let csi = json!({
             "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1", "volumeAttributes": {"partition": "2"}},
             "nodeAffinity": node_affinity(&[(EBS_ZONE, &["eu-west-1a"])]),
         });
-        let stored = json!({
+        let in_tree = json!({
             "awsElasticBlockStore": {"volumeID": "vol-1", "partition": 2},
             "nodeAffinity": node_affinity(&[(ZONE, &["eu-west-1a"]), (REGION, &["eu-west-1"])]),
         });
         let labels = json!({ZONE: "eu-west-1a", REGION: "eu-west-1"});
-        assert_eq!(AwsEbs.pv_from_csi(pv_with(json!({}), new)), Ok(pv_with(labels, stored)));
+        assert_eq!(AwsEbs.pv_from_csi(pv_with(json!({}), csi)), Ok(pv_with(labels, in_tree)));
     }
 
     #[test]
     fn an_in_tree_gce_pv_in_two_zones_gets_a_regional_volume_handle() {
         let labels = json!({BETA_ZONE: "us-east1-c__us-east1-b"});
-        let old = json!({"gcePersistentDisk": {"pdName": "d"}, "accessModes": ["ReadOnlyMany", "ReadWriteMany"]});
+        let in_tree = json!({"gcePersistentDisk": {"pdName": "d"}, "accessModes": ["ReadOnlyMany", "ReadWriteMany"]});
         let handle = "projects/UNSPECIFIED/regions/us-east1/disks/d";
-        let new = json!({
+        let csi = json!({
             "csi": {"driver": "pd.csi.storage.gke.io", "volumeHandle": handle, "volumeAttributes": {"partition": ""}},
             "nodeAffinity": node_affinity(&[(GKE_ZONE, &["us-east1-b", "us-east1-c"])]),
             "accessModes": ["ReadWriteOnce"],
         });
-        assert_eq!(GcePd.pv_to_csi(pv_with(labels.clone(), old)), Ok(pv_with(labels, new)));
+        assert_eq!(GcePd.pv_to_csi(pv_with(labels.clone(), in_tree)), Ok(pv_with(labels, csi)));
     }
 
     #[test]
     fn an_azure_disk_pv_is_translated_to_csi_and_back_without_loss() {
         let uri = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/disks/d";
-        let old = json!({"azureDisk": {
+        let in_tree = json!({"azureDisk": {
             "diskName": "d", "diskURI": uri, "kind": "Managed", "cachingMode": "None", "fsType": "xfs", "readOnly": true,
         }});
-        let new = json!({"csi": {
+        let csi = json!({"csi": {
             "driver": "disk.csi.azure.com", "volumeHandle": uri, "fsType": "xfs", "readOnly": true,
             "volumeAttributes": {"kind": "Managed", "cachingmode": "None", "fstype": "xfs"},
         }});
-        let (old, new) = (pv_with(json!({}), old), pv_with(json!({}), new));
-        assert_eq!(AzureDisk.pv_to_csi(old.clone()).unwrap(), new);
-        assert_eq!(AzureDisk.pv_from_csi(new).unwrap(), old);
+        let in_tree = pv_with(json!({}), in_tree);
+        let csi = pv_with(json!({}), csi);
+        assert_eq!(AzureDisk.pv_to_csi(in_tree.clone()).unwrap(), csi);
+        assert_eq!(AzureDisk.pv_from_csi(csi).unwrap(), in_tree);
     }
 
     #[test]
     fn translating_a_pv_with_an_invalid_in_tree_source_fails() {
-        for (kind, spec, message) in [
+        for (plugin, spec, message) in [
             (AwsEbs, json!({"awsElasticBlockStore": {"volumeID": ""}}), "the volume ID is empty"),
             (
                 AwsEbs,
@@ -340,20 +335,20 @@ mod tests {
                 r#"expected an Azure disk of kind Managed, got "Shared""#,
             ),
         ] {
-            assert_eq!(kind.pv_to_csi(pv_with(json!({}), spec)).unwrap_err(), message);
+            assert_eq!(plugin.pv_to_csi(pv_with(json!({}), spec)).unwrap_err(), message);
         }
     }
 
     #[test]
     fn translating_for_an_unsupported_plugin_fails_and_recommends_the_upstream_sidecar() {
-        let volume = pv_with(json!({}), json!({"cinder": {"volumeID": "1"}}));
-        let kind = InTreePlugin::from_driver_name("cinder.csi.openstack.org").unwrap();
-        assert_eq!(InTreePlugin::from_pv_spec(volume.spec.as_ref().unwrap()), Some(kind));
+        let pv = pv_with(json!({}), json!({"cinder": {"volumeID": "1"}}));
+        let plugin = InTreePlugin::from_driver_name("cinder.csi.openstack.org").unwrap();
+        assert_eq!(InTreePlugin::from_pv_spec(pv.spec.as_ref().unwrap()), Some(plugin));
         let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the upstream sidecar for them";
-        assert_eq!(kind.check_supported().unwrap_err(), message);
-        assert_eq!(kind.storage_class_to_csi(StorageClass::default()).unwrap_err(), message);
-        assert_eq!(kind.pv_to_csi(volume.clone()).unwrap_err(), message);
-        assert_eq!(kind.pv_from_csi(volume).unwrap_err(), message);
-        assert_eq!(kind.repair_handle("1", "node").unwrap_err(), message);
+        assert_eq!(plugin.check_supported().unwrap_err(), message);
+        assert_eq!(plugin.storage_class_to_csi(StorageClass::default()).unwrap_err(), message);
+        assert_eq!(plugin.pv_to_csi(pv.clone()).unwrap_err(), message);
+        assert_eq!(plugin.pv_from_csi(pv).unwrap_err(), message);
+        assert_eq!(plugin.repair_handle("1", "node").unwrap_err(), message);
     }
 }

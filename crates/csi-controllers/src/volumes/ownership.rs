@@ -34,28 +34,29 @@ impl DriverInfo {
     /// Returns the process that has to create the volume for a PVC.
     ///
     /// Returns None if Kubernetes has not assigned the PVC to any provisioner.
-    pub(crate) fn owner_of_pvc(&self, claim: &PersistentVolumeClaim) -> Option<ObjectOwner> {
-        let annotations = claim.annotations();
+    pub(crate) fn owner_of_pvc(&self, pvc: &PersistentVolumeClaim) -> Option<ObjectOwner> {
+        let annotations = pvc.annotations();
         let provisioner = PROVISIONER_ANNOTATIONS.iter().find_map(|key| annotations.get(*key))?;
         let is_migrated =
-            self.in_tree_plugin_named(provisioner).is_some() && self.is_migrated_to_driver(claim);
-        Some(self.owner_by_node_name(
-            *provisioner == self.name || is_migrated,
-            annotations.get(SELECTED_NODE_ANNOTATION),
-        ))
+            self.in_tree_plugin_named(provisioner).is_some() && self.is_migrated_to_driver(pvc);
+        let is_this_driver = *provisioner == self.name || is_migrated;
+        Some(self.owner_by_node_name(is_this_driver, annotations.get(SELECTED_NODE_ANNOTATION)))
     }
 
     /// Returns the process that manages a PV, based on the PV's driver and node affinity.
-    pub(crate) fn owner_of_pv(&self, volume: &PersistentVolume) -> ObjectOwner {
-        let Some(spec) = &volume.spec else { return ObjectOwner::OtherDriver };
-        let is_migrated =
-            InTreePlugin::from_pv_spec(spec).is_some_and(|it| self.in_tree_plugin() == Some(it));
-        if !is_migrated && spec.csi.as_ref().is_none_or(|csi| csi.driver != self.name) {
+    pub(crate) fn owner_of_pv(&self, pv: &PersistentVolume) -> ObjectOwner {
+        let Some(spec) = &pv.spec else { return ObjectOwner::OtherDriver };
+        let is_migrated = InTreePlugin::from_pv_spec(spec)
+            .is_some_and(|plugin| self.in_tree_plugin() == Some(plugin));
+        let names_this_driver = spec.csi.as_ref().is_some_and(|csi| csi.driver == self.name);
+        if !is_migrated && !names_this_driver {
             return ObjectOwner::OtherDriver;
         }
         let Some(node) = self.local_node() else { return ObjectOwner::ThisProcess };
         match spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) {
-            Some(nodes) if affinity_matches(nodes, &node.topology) => ObjectOwner::ThisProcess,
+            Some(selector) if affinity_matches(selector, &node.topology) => {
+                ObjectOwner::ThisProcess
+            }
             Some(_) => ObjectOwner::OtherNode,
             None => ObjectOwner::UnspecifiedNode,
         }
@@ -65,36 +66,32 @@ impl DriverInfo {
     ///
     /// This accepts more PVs than [`Self::owner_of_pv`], because a handwritten PV can select this
     /// node by labels that are not in the driver's topology.
-    pub(crate) fn may_manage_pv(&self, volume: &PersistentVolume) -> bool {
-        let excludes_us = |requirement: &NodeSelectorRequirement| {
-            let own =
-                self.local_topology().and_then(|topology| topology.segments.get(&requirement.key));
-            requirement.operator == "In"
-                && own.is_some_and(|own| {
-                    requirement.values.iter().flatten().all(|value| value != own)
-                })
+    pub(crate) fn may_manage_pv(&self, pv: &PersistentVolume) -> bool {
+        if self.owner_of_pv(pv) == ObjectOwner::OtherDriver {
+            return false;
+        }
+        let affinity = pv.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref());
+        let Some(selector) = affinity.and_then(|affinity| affinity.required.as_ref()) else {
+            return true;
         };
-        let affinity =
-            volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
-        self.owner_of_pv(volume) != ObjectOwner::OtherDriver
-            && affinity.is_none_or(|nodes| {
-                let mut terms = nodes.node_selector_terms.iter();
-                terms.any(|term| !term.match_expressions.iter().flatten().any(excludes_us))
-            })
+        selector.node_selector_terms.iter().any(|term| {
+            let mut requirements = term.match_expressions.iter().flatten();
+            !requirements.any(|requirement| self.excludes_local_node(requirement))
+        })
     }
 
     /// Returns whether this process may delete a PV's volume: it manages the PV, and no other
     /// provisioner has created the PV.
-    pub(crate) fn may_delete_pv(&self, volume: &PersistentVolume) -> bool {
-        let is_csi = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
-        let is_made_here = match volume.annotations().get(PROVISIONED_BY_ANNOTATION) {
+    pub(crate) fn may_delete_pv(&self, pv: &PersistentVolume) -> bool {
+        let is_csi = pv.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
+        let is_from_this_driver = match pv.annotations().get(PROVISIONED_BY_ANNOTATION) {
             Some(provisioner) => {
                 *provisioner == self.name || self.in_tree_plugin_named(provisioner).is_some()
             }
-            // People can also write PersistentVolumes themselves, without the annotation.
-            None => is_csi || self.is_migrated_to_driver(volume),
+            // A handwritten PV does not have the annotation.
+            None => is_csi || self.is_migrated_to_driver(pv),
         };
-        is_made_here && self.owner_of_pv(volume) == ObjectOwner::ThisProcess
+        is_from_this_driver && self.owner_of_pv(pv) == ObjectOwner::ThisProcess
     }
 
     /// Returns the process that manages a VolumeSnapshotContent or VolumeGroupSnapshotContent.
@@ -102,10 +99,10 @@ impl DriverInfo {
     /// `driver_name` is the object's `spec.driver`.
     pub(crate) fn owner_of_snapshot_content(
         &self,
-        driver: &str,
+        driver_name: &str,
         content: &impl ResourceExt,
     ) -> ObjectOwner {
-        self.owner_by_node_name(driver == self.name, content.labels().get(MANAGED_BY_LABEL))
+        self.owner_by_node_name(driver_name == self.name, content.labels().get(MANAGED_BY_LABEL))
     }
 
     /// Returns whether a StorageClass names this driver, or the in-tree plugin that it replaces.
@@ -120,8 +117,8 @@ impl DriverInfo {
 
     /// Returns this driver's entry in a CSINode, or None if the node's kubelet has not registered
     /// the driver.
-    pub(crate) fn csi_node_entry<'a>(&self, node: &'a CSINode) -> Option<&'a CSINodeDriver> {
-        node.spec.drivers.iter().find(|it| it.name == self.name)
+    pub(crate) fn csi_node_entry<'a>(&self, csi_node: &'a CSINode) -> Option<&'a CSINodeDriver> {
+        csi_node.spec.drivers.iter().find(|entry| entry.name == self.name)
     }
 
     /// Returns the in-tree plugin that this driver replaces, if there is one.
@@ -130,8 +127,8 @@ impl DriverInfo {
     }
 
     /// Returns the in-tree plugin that this driver replaces, if the plugin has the given name.
-    pub(crate) fn in_tree_plugin_named(&self, plugin: &str) -> Option<InTreePlugin> {
-        self.in_tree_plugin().filter(|it| it.plugin_name() == plugin)
+    pub(crate) fn in_tree_plugin_named(&self, plugin_name: &str) -> Option<InTreePlugin> {
+        self.in_tree_plugin().filter(|plugin| plugin.plugin_name() == plugin_name)
     }
 
     /// Returns whether the `migrated-to` annotation of a PVC or PV names this driver.
@@ -139,30 +136,42 @@ impl DriverInfo {
         object.annotations().get(MIGRATED_TO_ANNOTATION) == Some(&self.name)
     }
 
+    /// Returns whether a node selector requirement certainly does not match the local node.
+    fn excludes_local_node(&self, requirement: &NodeSelectorRequirement) -> bool {
+        let Some(topology) = self.local_topology() else { return false };
+        let Some(local_value) = topology.segments.get(&requirement.key) else { return false };
+        requirement.operator == "In"
+            && requirement.values.iter().flatten().all(|value| value != local_value)
+    }
+
     /// Returns the process that manages an object, given the node that the object names, if any.
-    fn owner_by_node_name(&self, is_this_driver: bool, node: Option<&String>) -> ObjectOwner {
-        match (self.local_node(), node) {
-            _ if !is_this_driver => ObjectOwner::OtherDriver,
-            (None, _) => ObjectOwner::ThisProcess,
-            (Some(_), None) => ObjectOwner::UnspecifiedNode,
-            (Some(own), Some(node)) if own.name == *node => ObjectOwner::ThisProcess,
-            (Some(_), Some(_)) => ObjectOwner::OtherNode,
+    fn owner_by_node_name(&self, is_this_driver: bool, node_name: Option<&String>) -> ObjectOwner {
+        if !is_this_driver {
+            return ObjectOwner::OtherDriver;
+        }
+        let Some(local_node) = self.local_node() else { return ObjectOwner::ThisProcess };
+        match node_name {
+            None => ObjectOwner::UnspecifiedNode,
+            Some(node_name) if local_node.name == *node_name => ObjectOwner::ThisProcess,
+            Some(_) => ObjectOwner::OtherNode,
         }
     }
 }
 
 /// Returns whether the node affinity of a PV allows the volume to be used in a topology segment.
-pub(crate) fn affinity_matches(nodes: &NodeSelector, segment: &Topology) -> bool {
+pub(crate) fn affinity_matches(selector: &NodeSelector, topology: &Topology) -> bool {
     let is_met = |NodeSelectorRequirement { key, operator, values }: &NodeSelectorRequirement| {
-        // Volumes have no other operators. What is not understood is not ours.
-        operator == "In" && values.iter().flatten().any(|it| segment.segments.get(key) == Some(it))
+        // Provisioned PVs use only `In`. Any other operator does not match, so that this process
+        // does not manage a PV whose node affinity it does not understand.
+        operator == "In"
+            && values.iter().flatten().any(|value| topology.segments.get(key) == Some(value))
     };
-    nodes.node_selector_terms.iter().any(|term| {
-        let expressions = term.match_expressions.as_deref().unwrap_or_default();
-        // A term without expressions matches no node.
-        !expressions.is_empty()
+    selector.node_selector_terms.iter().any(|term| {
+        let requirements = term.match_expressions.as_deref().unwrap_or_default();
+        // A term without requirements matches no node.
+        !requirements.is_empty()
             && term.match_fields.as_ref().is_none_or(Vec::is_empty)
-            && expressions.iter().all(is_met)
+            && requirements.iter().all(is_met)
     })
 }
 
@@ -179,12 +188,12 @@ mod tests {
     /// Parses a JSON object according to its `kind`, and returns the process that manages it. An
     /// unknown kind is treated as a VolumeSnapshotContent.
     fn owner_of_object(driver: &DriverInfo, object: Value) -> ObjectOwner {
-        let of = |is_ours| if is_ours { ThisProcess } else { OtherDriver };
+        let owner_from = |is_owned| if is_owned { ThisProcess } else { OtherDriver };
         match object["kind"].as_str().unwrap() {
             "PersistentVolume" => driver.owner_of_pv(&from_value(object).unwrap()),
             "PersistentVolumeClaim" => driver.owner_of_pvc(&from_value(object).unwrap()).unwrap(),
-            "StorageClass" => of(driver.owns_storage_class(&from_value(object).unwrap())),
-            "VolumeAttachment" => of(driver.owns_attachment(&from_value(object).unwrap())),
+            "StorageClass" => owner_from(driver.owns_storage_class(&from_value(object).unwrap())),
+            "VolumeAttachment" => owner_from(driver.owns_attachment(&from_value(object).unwrap())),
             _ => {
                 let content: kube::api::DynamicObject = from_value(object).unwrap();
                 driver.owner_of_snapshot_content(content.data["driver"].as_str().unwrap(), &content)
@@ -194,8 +203,8 @@ mod tests {
 
     #[test]
     fn an_in_tree_pv_may_be_deleted_only_if_provisioned_by_our_plugin_or_migrated_to_our_driver() {
-        let (name, scope) =
-            ("ebs.csi.aws.com".into(), ManagedScope::Cluster { has_topology: true });
+        let name = "ebs.csi.aws.com".into();
+        let scope = ManagedScope::Cluster { has_topology: true };
         let driver = DriverInfo { name, scope, ..DriverInfo::example() };
         for (source, annotations, expected) in [
             (
@@ -212,51 +221,66 @@ mod tests {
                 false,
             ),
         ] {
-            let volume = json!({"metadata": {"annotations": annotations}, "spec": {source: {}}});
-            assert_eq!(
-                driver.may_delete_pv(&from_value(volume.clone()).unwrap()),
-                expected,
-                "{volume}"
-            );
+            let pv = json!({"metadata": {"annotations": annotations}, "spec": {source: {}}});
+            assert_eq!(driver.may_delete_pv(&from_value(pv.clone()).unwrap()), expected, "{pv}");
         }
     }
 
     #[test]
     fn the_owner_of_each_kind_of_object_depends_on_its_driver_and_node() {
-        let [key, old_key] = PROVISIONER_ANNOTATIONS;
-        let claim = |it| json!({"kind": "PersistentVolumeClaim", "metadata": {"annotations": it}});
-        let volume = |spec| json!({"kind": "PersistentVolume", "spec": spec});
-        let on = |terms| {
-            let affinity = json!({"required": {"nodeSelectorTerms": terms}});
-            volume(json!({"csi": {"driver": DRIVER_NAME}, "nodeAffinity": affinity}))
+        let [key, beta_key] = PROVISIONER_ANNOTATIONS;
+        let pvc = |annotations| {
+            let metadata = json!({"annotations": annotations});
+            json!({"kind": "PersistentVolumeClaim", "metadata": metadata})
         };
-        let is = |key, value| json!({"key": key, "operator": "In", "values": ["other", value]});
-        let (here, there) = (is("node", "node-1"), is("node", "node-2"));
+        let pv = |spec| json!({"kind": "PersistentVolume", "spec": spec});
+        let pv_on = |terms| {
+            let affinity = json!({"required": {"nodeSelectorTerms": terms}});
+            pv(json!({"csi": {"driver": DRIVER_NAME}, "nodeAffinity": affinity}))
+        };
+        let requirement =
+            |key, value| json!({"key": key, "operator": "In", "values": ["other", value]});
+        let this_node = requirement("node", "node-1");
+        let other_node = requirement("node", "node-2");
         let content =
-            |it, labels| json!({"kind": "", "driver": it, "metadata": {"labels": labels}});
+            |driver, labels| json!({"kind": "", "driver": driver, "metadata": {"labels": labels}});
         for (object, expected) in [
-            (claim(json!({key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
-            (claim(json!({old_key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
+            (pvc(json!({key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
+            (pvc(json!({beta_key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"})), ThisProcess),
             (
-                claim(
-                    json!({key: "other", old_key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"}),
+                pvc(
+                    json!({key: "other", beta_key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-1"}),
                 ),
                 OtherDriver,
             ),
-            (claim(json!({key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-2"})), OtherNode),
-            (claim(json!({key: DRIVER_NAME})), UnspecifiedNode),
-            (on(json!([{"matchExpressions": [here]}])), ThisProcess),
-            (on(json!([{"matchExpressions": [there]}, {"matchExpressions": [here]}])), ThisProcess),
-            (on(json!([])), OtherNode),
-            (on(json!([{}])), OtherNode),
-            (on(json!([{"matchExpressions": [there]}])), OtherNode),
-            (on(json!([{"matchExpressions": [here, is("rack", "r1")]}])), OtherNode),
-            (on(json!([{"matchExpressions": [{"key": "node", "operator": "Exists"}]}])), OtherNode),
-            (on(json!([{"matchExpressions": [here], "matchFields": [there]}])), OtherNode),
-            (volume(json!({"csi": {"driver": DRIVER_NAME}})), UnspecifiedNode),
-            (volume(json!({"csi": {"driver": "other"}})), OtherDriver),
-            (volume(json!({"hostPath": {"path": "/data"}})), OtherDriver),
-            (volume(json!({"awsElasticBlockStore": {"volumeID": "vol-1"}})), OtherDriver),
+            (pvc(json!({key: DRIVER_NAME, SELECTED_NODE_ANNOTATION: "node-2"})), OtherNode),
+            (pvc(json!({key: DRIVER_NAME})), UnspecifiedNode),
+            (pv_on(json!([{"matchExpressions": [this_node]}])), ThisProcess),
+            (
+                pv_on(
+                    json!([{"matchExpressions": [other_node]}, {"matchExpressions": [this_node]}]),
+                ),
+                ThisProcess,
+            ),
+            (pv_on(json!([])), OtherNode),
+            (pv_on(json!([{}])), OtherNode),
+            (pv_on(json!([{"matchExpressions": [other_node]}])), OtherNode),
+            (
+                pv_on(json!([{"matchExpressions": [this_node, requirement("rack", "r1")]}])),
+                OtherNode,
+            ),
+            (
+                pv_on(json!([{"matchExpressions": [{"key": "node", "operator": "Exists"}]}])),
+                OtherNode,
+            ),
+            (
+                pv_on(json!([{"matchExpressions": [this_node], "matchFields": [other_node]}])),
+                OtherNode,
+            ),
+            (pv(json!({"csi": {"driver": DRIVER_NAME}})), UnspecifiedNode),
+            (pv(json!({"csi": {"driver": "other"}})), OtherDriver),
+            (pv(json!({"hostPath": {"path": "/data"}})), OtherDriver),
+            (pv(json!({"awsElasticBlockStore": {"volumeID": "vol-1"}})), OtherDriver),
             (content(DRIVER_NAME, json!({MANAGED_BY_LABEL: "node-1"})), ThisProcess),
             (content(DRIVER_NAME, json!({MANAGED_BY_LABEL: "node-2"})), OtherNode),
             (content(DRIVER_NAME, json!({})), UnspecifiedNode),
@@ -272,9 +296,9 @@ mod tests {
                 "{object}"
             );
             let scope = ManagedScope::Cluster { has_topology: true };
-            let central = DriverInfo { scope, ..DriverInfo::example() };
+            let cluster_wide = DriverInfo { scope, ..DriverInfo::example() };
             let expected = if expected == OtherDriver { OtherDriver } else { ThisProcess };
-            assert_eq!(owner_of_object(&central, object.clone()), expected, "{object}");
+            assert_eq!(owner_of_object(&cluster_wide, object.clone()), expected, "{object}");
         }
     }
 }

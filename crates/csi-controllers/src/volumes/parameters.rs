@@ -8,9 +8,8 @@ use crate::api::well_known_names::RESERVED_PARAMETER_PREFIX;
 /// Returns the parameters that tell the driver the names of the PVC, its namespace and the PV.
 ///
 /// The driver gets them with `--extra-create-metadata` or `--extra-modify-metadata`.
-pub(crate) fn extra_metadata_parameters(claim: &ObjectKey, volume: &str) -> [(String, String); 3] {
-    let names =
-        [("pvc/name", &*claim.name), ("pvc/namespace", &claim.namespace), ("pv/name", volume)];
+pub(crate) fn extra_metadata_parameters(pvc: &ObjectKey, pv_name: &str) -> [(String, String); 3] {
+    let names = [("pvc/name", &*pvc.name), ("pvc/namespace", &pvc.namespace), ("pv/name", pv_name)];
     names.map(|(key, name)| (format!("{RESERVED_PARAMETER_PREFIX}{key}"), name.to_owned()))
 }
 
@@ -19,8 +18,11 @@ pub(crate) fn extra_metadata_parameters(claim: &ObjectKey, volume: &str) -> [(St
 pub(crate) fn parameters_for_driver<'a>(
     parameters: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> HashMap<String, String> {
-    let own = parameters.into_iter().filter(|(key, _)| !key.starts_with(RESERVED_PARAMETER_PREFIX));
-    own.map(|(key, value)| (key.clone(), value.clone())).collect()
+    parameters
+        .into_iter()
+        .filter(|(key, _)| !key.starts_with(RESERVED_PARAMETER_PREFIX))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 /// Returns the first unknown parameter that starts with `csi.storage.k8s.io/`.
@@ -30,12 +32,13 @@ pub(crate) fn parameters_for_driver<'a>(
 /// leave a volume without its Secret.
 pub(crate) fn find_unknown_parameter<'a>(
     parameters: &'a BTreeMap<String, String>,
-    plain: &[&str],
-    secrets: &[&str],
+    known_names: &[&str],
+    secret_purposes: &[&str],
 ) -> Option<&'a String> {
     parameters.keys().find(|key| {
         let Some(name) = key.strip_prefix(RESERVED_PARAMETER_PREFIX) else { return false };
-        let secret = name.strip_suffix("-secret-name").or(name.strip_suffix("-secret-namespace"));
-        !plain.contains(&name) && !secret.is_some_and(|it| secrets.contains(&it))
+        let purpose = name.strip_suffix("-secret-name").or(name.strip_suffix("-secret-namespace"));
+        let names_known_secret = purpose.is_some_and(|purpose| secret_purposes.contains(&purpose));
+        !known_names.contains(&name) && !names_known_secret
     })
 }

@@ -42,6 +42,12 @@ pub(crate) struct PlaceholderValues<'a> {
     pub(crate) pvc_annotations: &'a BTreeMap<String, String>,
 }
 
+/// The name and namespace of a Secret as a class specifies them, with unexpanded placeholders.
+struct SecretTemplates<'a> {
+    name: &'a str,
+    namespace: &'a str,
+}
+
 impl VolumeSecretRefs {
     /// Builds the Secret references from the parameters of a StorageClass.
     ///
@@ -59,16 +65,17 @@ impl VolumeSecretRefs {
             "node-publish",
             "node-expand",
         ];
-        let plain = ["fstype", "secret-name", "secret-namespace"];
-        if let Some(key) = find_unknown_parameter(parameters, &plain, &purposes) {
+        let known_names = ["fstype", "secret-name", "secret-namespace"];
+        if let Some(key) = find_unknown_parameter(parameters, &known_names, &purposes) {
             return Err(format!("the StorageClass has an unknown parameter {key}"));
         }
-        // Most classes name no secret, and each lookup builds several keys.
+        // Most StorageClasses name no Secret, and each lookup below allocates several keys.
         if !parameters.keys().any(|key| key.contains("secret-") || key.contains("Secret")) {
             return Ok(Self::default());
         }
-        let find =
-            |purpose, old_name| secret_ref_for_purpose(parameters, purpose, old_name, values);
+        let find = |purpose, deprecated_prefix| {
+            secret_ref_for_purpose(parameters, purpose, deprecated_prefix, values)
+        };
         Ok(Self {
             provisioner: provisioner_secret_ref(parameters, values)?,
             controller_publish: find("controller-publish", Some("csiControllerPublishSecret"))?,
@@ -94,11 +101,12 @@ pub(crate) fn provisioner_secret_ref(
 /// Returns None if either annotation is missing or empty.
 pub(crate) fn secret_ref_from_annotations(
     object: &impl ResourceExt,
-    keys: [&str; 2],
+    [name_key, namespace_key]: [&str; 2],
 ) -> Option<SecretReference> {
-    let value = |key| object.annotations().get(key).filter(|value| !value.is_empty()).cloned();
-    let [name, namespace] = keys.map(value);
-    Some(SecretReference { name: Some(name?), namespace: Some(namespace?) })
+    let annotation = |key| object.annotations().get(key).filter(|value| !value.is_empty()).cloned();
+    let name = annotation(name_key)?;
+    let namespace = annotation(namespace_key)?;
+    Some(SecretReference { name: Some(name), namespace: Some(namespace) })
 }
 
 /// Reads the data of a Secret from the API server. Secrets are never cached.
@@ -111,66 +119,19 @@ pub(crate) async fn read_secret(
     let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = reference else {
         return Ok(HashMap::new());
     };
-    let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
-    let Some(secret) = secrets.get_opt(name).await? else {
+    let secret_api = Api::<Secret>::namespaced(client.clone(), namespace);
+    let Some(secret) = secret_api.get_opt(name).await? else {
         return Err(ReconcileError::Failed(format!("secret {namespace}/{name} does not exist")));
     };
-    let data = secret.data.unwrap_or_default().into_iter();
-    data.map(|(key, value)| match String::from_utf8(value.0) {
-        Ok(value) => Ok((key, value)),
-        Err(_) => {
-            Err(format!("{key} in secret {namespace}/{name} is not UTF-8, as CSI needs").into())
-        }
-    })
-    .collect()
-}
-
-/// Returns the Secret that a StorageClass names for one purpose, such as `node-stage`, or else the
-/// StorageClass's default Secret for all purposes.
-///
-/// `deprecated_prefix` is the start of the older parameter names, such as `csiNodeStageSecret`.
-fn secret_ref_for_purpose(
-    parameters: &BTreeMap<String, String>,
-    purpose: &str,
-    old_name: Option<&str>,
-    values: &PlaceholderValues<'_>,
-) -> Result<Option<SecretReference>, String> {
-    let keys = [("-name", "Name"), ("-namespace", "Namespace")].map(|(new, old)| {
-        let new = [RESERVED_PARAMETER_PREFIX, purpose, "-secret", new].concat();
-        match old_name.map(|name| [name, old].concat()).filter(|it| parameters.contains_key(it)) {
-            Some(old) if parameters.contains_key(&new) => {
-                Err(format!("the StorageClass has both {old} and {new}"))
-            }
-            old => Ok(old.unwrap_or(new)),
-        }
-    });
-    let [name, namespace] = keys;
-    let found = match find_secret_templates(parameters, [name?, namespace?])? {
-        None => find_secret_templates(
-            parameters,
-            ["name", "namespace"].map(|it| [RESERVED_PARAMETER_PREFIX, "secret-", it].concat()),
-        )?,
-        found => found,
-    };
-    let Some((name, namespace)) = found else { return Ok(None) };
-
-    let for_namespace = |key: &str| match key {
-        "pv.name" => Some(values.pv_name),
-        "pvc.namespace" => Some(values.pvc_namespace),
-        _ => None,
-    };
-    let for_name = |key: &str| match key {
-        "pvc.name" => Some(values.pvc_name),
-        key => for_namespace(key).or_else(|| {
-            let key = key.strip_prefix("pvc.annotations['")?.strip_suffix("']")?;
-            values.pvc_annotations.get(key).map(String::as_str)
-        }),
-    };
-    validated_secret_ref(
-        expand_placeholders(name, for_name)?,
-        expand_placeholders(namespace, for_namespace)?,
-    )
-    .map(Some)
+    let mut data = HashMap::new();
+    for (key, bytes) in secret.data.unwrap_or_default() {
+        let Ok(value) = String::from_utf8(bytes.0) else {
+            let message = format!("{key} in secret {namespace}/{name} is not UTF-8, as CSI needs");
+            return Err(message.into());
+        };
+        data.insert(key, value);
+    }
+    Ok(data)
 }
 
 /// Returns the Secret for looking up an existing snapshot or group snapshot, as the parameters of a
@@ -180,27 +141,90 @@ fn secret_ref_for_purpose(
 pub(crate) fn snapshot_lookup_secret_ref(
     parameters: &BTreeMap<String, String>,
     purpose: &str,
-    (placeholder, content): (&str, &str),
+    content_placeholder: &str,
+    content_name: &str,
 ) -> Result<Option<SecretReference>, String> {
-    let keys =
-        ["name", "namespace"].map(|it| format!("{RESERVED_PARAMETER_PREFIX}{purpose}-secret-{it}"));
-    let Some((name, namespace)) = find_secret_templates(parameters, keys)? else { return Ok(None) };
-    let value = |key: &str| (key == placeholder).then_some(content);
-    validated_secret_ref(expand_placeholders(name, value)?, expand_placeholders(namespace, value)?)
-        .map(Some)
+    let [name_key, namespace_key] = ["name", "namespace"]
+        .map(|field| format!("{RESERVED_PARAMETER_PREFIX}{purpose}-secret-{field}"));
+    let Some(templates) = find_secret_templates(parameters, &name_key, &namespace_key)? else {
+        return Ok(None);
+    };
+    let value_of = |placeholder: &str| (placeholder == content_placeholder).then_some(content_name);
+    let name = expand_placeholders(templates.name, value_of)?;
+    let namespace = expand_placeholders(templates.namespace, value_of)?;
+    validated_secret_ref(name, namespace).map(Some)
+}
+
+/// Returns the Secret that a StorageClass names for one purpose, such as `node-stage`, or else the
+/// StorageClass's default Secret for all purposes.
+///
+/// `deprecated_prefix` is the start of the older parameter names, such as `csiNodeStageSecret`.
+fn secret_ref_for_purpose(
+    parameters: &BTreeMap<String, String>,
+    purpose: &str,
+    deprecated_prefix: Option<&str>,
+    values: &PlaceholderValues<'_>,
+) -> Result<Option<SecretReference>, String> {
+    let parameter_key = |suffix: &str, deprecated_suffix: &str| {
+        let key = [RESERVED_PARAMETER_PREFIX, purpose, "-secret", suffix].concat();
+        let deprecated_key = deprecated_prefix.map(|prefix| [prefix, deprecated_suffix].concat());
+        choose_parameter_key(parameters, key, deprecated_key)
+    };
+    let name_key = parameter_key("-name", "Name")?;
+    let namespace_key = parameter_key("-namespace", "Namespace")?;
+    let mut templates = find_secret_templates(parameters, &name_key, &namespace_key)?;
+    if templates.is_none() {
+        let [default_name_key, default_namespace_key] = ["name", "namespace"]
+            .map(|field| [RESERVED_PARAMETER_PREFIX, "secret-", field].concat());
+        templates = find_secret_templates(parameters, &default_name_key, &default_namespace_key)?;
+    }
+    let Some(templates) = templates else { return Ok(None) };
+
+    let value_in_namespace = |placeholder: &str| match placeholder {
+        "pv.name" => Some(values.pv_name),
+        "pvc.namespace" => Some(values.pvc_namespace),
+        _ => None,
+    };
+    let value_in_name = |placeholder: &str| match placeholder {
+        "pvc.name" => Some(values.pvc_name),
+        _ => value_in_namespace(placeholder).or_else(|| {
+            let key = placeholder.strip_prefix("pvc.annotations['")?.strip_suffix("']")?;
+            values.pvc_annotations.get(key).map(String::as_str)
+        }),
+    };
+    let name = expand_placeholders(templates.name, value_in_name)?;
+    let namespace = expand_placeholders(templates.namespace, value_in_namespace)?;
+    validated_secret_ref(name, namespace).map(Some)
+}
+
+/// Returns the deprecated key of a parameter if the StorageClass uses that key, and otherwise the
+/// current key. Fails if the StorageClass has both keys.
+fn choose_parameter_key(
+    parameters: &BTreeMap<String, String>,
+    current_key: String,
+    deprecated_key: Option<String>,
+) -> Result<String, String> {
+    let Some(deprecated_key) = deprecated_key.filter(|key| parameters.contains_key(key)) else {
+        return Ok(current_key);
+    };
+    if parameters.contains_key(&current_key) {
+        return Err(format!("the StorageClass has both {deprecated_key} and {current_key}"));
+    }
+    Ok(deprecated_key)
 }
 
 /// Returns the values of the two parameters that hold the name and namespace of a Secret.
 ///
 /// Returns None if both parameters are missing, and fails if only one is missing.
-fn find_secret_templates(
-    parameters: &BTreeMap<String, String>,
-    keys: [String; 2],
-) -> Result<Option<(&String, &String)>, String> {
-    match keys.each_ref().map(|key| parameters.get(key)) {
-        [None, None] => Ok(None),
-        [Some(name), Some(namespace)] => Ok(Some((name, namespace))),
-        _ => Err(format!("the class needs both {} and {}", keys[0], keys[1])),
+fn find_secret_templates<'a>(
+    parameters: &'a BTreeMap<String, String>,
+    name_key: &str,
+    namespace_key: &str,
+) -> Result<Option<SecretTemplates<'a>>, String> {
+    match (parameters.get(name_key), parameters.get(namespace_key)) {
+        (None, None) => Ok(None),
+        (Some(name), Some(namespace)) => Ok(Some(SecretTemplates { name, namespace })),
+        _ => Err(format!("the class needs both {name_key} and {namespace_key}")),
     }
 }
 
@@ -218,37 +242,38 @@ fn validated_secret_ref(name: String, namespace: String) -> Result<SecretReferen
 /// Replaces each `${key}` and `$key` in a template with its value. Fails for an unknown key.
 fn expand_placeholders<'a>(
     template: &str,
-    value: impl Fn(&str) -> Option<&'a str>,
+    value_of: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, String> {
-    let mut text = String::new();
+    let mut expanded = String::new();
     let mut rest = template;
-    while let Some((before, after)) = rest.split_once('$') {
-        let (key, after) = match after.strip_prefix('{') {
-            Some(after) => {
-                after.split_once('}').ok_or_else(|| format!("{template:?} lacks a }}"))?
+    while let Some((before, after_dollar)) = rest.split_once('$') {
+        let (key, after_key) = match after_dollar.strip_prefix('{') {
+            Some(after_brace) => {
+                after_brace.split_once('}').ok_or_else(|| format!("{template:?} lacks a }}"))?
             }
             None => {
-                let is_letter = |letter: char| letter == '_' || letter.is_ascii_alphanumeric();
-                after.split_at(after.find(|letter| !is_letter(letter)).unwrap_or(after.len()))
+                let is_key_letter = |letter: char| letter == '_' || letter.is_ascii_alphanumeric();
+                let key_end = after_dollar.find(|letter| !is_key_letter(letter));
+                after_dollar.split_at(key_end.unwrap_or(after_dollar.len()))
             }
         };
-        let value = value(key).ok_or_else(|| format!("unknown value {key:?} in {template:?}"))?;
-        text += before;
-        text += value;
-        rest = after;
+        let value =
+            value_of(key).ok_or_else(|| format!("unknown value {key:?} in {template:?}"))?;
+        expanded += before;
+        expanded += value;
+        rest = after_key;
     }
-    Ok(text + rest)
+    Ok(expanded + rest)
 }
 
 /// Returns whether a text has the form of a DNS label. The length is not checked.
 ///
 /// Kubernetes requires this form for a namespace, and for each dot-separated part of a name.
 fn is_dns_label(text: &str) -> bool {
-    let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let (first, last) = (text.bytes().next(), text.bytes().next_back());
-    first.is_some_and(is_letter)
-        && last.is_some_and(is_letter)
-        && text.bytes().all(|byte| is_letter(byte) || byte == b'-')
+    let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    text.bytes().next().is_some_and(is_alphanumeric)
+        && text.bytes().next_back().is_some_and(is_alphanumeric)
+        && text.bytes().all(|byte| is_alphanumeric(byte) || byte == b'-')
 }
 
 #[cfg(test)]
@@ -319,7 +344,7 @@ mod tests {
             (json!({name: "a", namespace: "b.c"}), "invalid namespace"),
             (json!({name: "${pvc.annotations['other']}", namespace: "b"}), "unknown value"),
             (json!({name: "${pvc.name", namespace: "b"}), "\"${pvc.name\" lacks a }"),
-            // Somebody who writes a claim must not choose the namespace.
+            // The author of a PVC must not be able to choose the Secret's namespace.
             (json!({name: "a", namespace: "${pvc.name}"}), "unknown value"),
             (
                 json!({name: "a", namespace: "${pvc.annotations['acme.io/secret']}"}),

@@ -28,6 +28,12 @@ use crate::volumes::driver_info::DriverInfo;
 /// change.
 const NODE_CACHE_MAX_AGE: Duration = Duration::from_secs(10);
 
+/// The advice in the error for a driver that has registered no topology.
+///
+/// Some drivers declare the topology capability, but report no topology by default. Their Helm
+/// charts set this flag.
+const NO_TOPOLOGY_HINT: &str = "if it never reports one, set --feature-gates=Topology=false";
+
 /// One topology, such as a zone or a rack, described by the labels that its nodes share.
 type TopologySegments = BTreeMap<String, String>;
 
@@ -41,18 +47,21 @@ pub(crate) struct AccessibilityRequirements {
 }
 
 impl From<&AccessibilityRequirements> for TopologyRequirement {
-    fn from(places: &AccessibilityRequirements) -> Self {
-        let topology = |places: &Vec<TopologySegments>| {
-            places.iter().map(|segments| Topology { segments: segments.clone() }).collect()
+    fn from(requirements: &AccessibilityRequirements) -> Self {
+        let to_csi = |topologies: &[TopologySegments]| {
+            topologies.iter().map(|segments| Topology { segments: segments.clone() }).collect()
         };
-        Self { requisite: topology(&places.allowed), preferred: topology(&places.preferred) }
+        Self {
+            requisite: to_csi(&requirements.allowed),
+            preferred: to_csi(&requirements.preferred),
+        }
     }
 }
 
 /// The topology keys and labels of one node.
 #[derive(Clone, Debug)]
 struct NodeLocation {
-    node: String,
+    node_name: String,
     /// The topology keys that the driver has registered in the node's CSINode.
     keys: BTreeSet<String>,
     /// The labels of the node that have one of the topology keys.
@@ -71,11 +80,30 @@ impl NodeLocation {
     }
 }
 
-/// The advice in the error for a driver that has registered no topology.
-///
-/// Some drivers declare the topology capability, but report no topology by default. Their Helm
-/// charts set this flag.
-const NO_TOPOLOGY_HINT: &str = "if it never reports one, set --feature-gates=Topology=false";
+/// The topology of the node that the scheduler has selected for a PVC.
+struct SelectedNodeTopology<'a> {
+    /// The topology keys that the driver has registered on the node.
+    keys: &'a BTreeSet<String>,
+    segments: TopologySegments,
+}
+
+impl<'a> SelectedNodeTopology<'a> {
+    /// Finds the topology of a node. Fails if the node's topology is missing or incomplete.
+    fn find(node_name: &str, locations: &'a [NodeLocation]) -> Result<Self, String> {
+        let location = locations
+            .iter()
+            .find(|location| location.node_name == node_name && !location.keys.is_empty());
+        let Some(location) = location else {
+            return Err(format!(
+                "the driver has no topology on node {node_name} yet; {NO_TOPOLOGY_HINT}"
+            ));
+        };
+        let Some(segments) = location.segments_for_keys(&location.keys) else {
+            return Err(format!("node {node_name} lacks one of the labels {:?}", location.keys));
+        };
+        Ok(Self { keys: &location.keys, segments })
+    }
+}
 
 /// The inputs from a PVC, its StorageClass and the flags that decide the topology of a new volume.
 #[derive(Clone, Copy, Debug)]
@@ -100,106 +128,116 @@ impl TopologyRequest<'_> {
         self,
         locations: &[NodeLocation],
     ) -> Result<Option<AccessibilityRequirements>, String> {
-        let node = match self.selected_node {
+        let selected_node = match self.selected_node {
+            Some(node_name) => Some(SelectedNodeTopology::find(node_name, locations)?),
             None => None,
-            Some(name) => {
-                let location = locations.iter().find(|it| it.node == name && !it.keys.is_empty());
-                let location = location.ok_or_else(|| {
-                    format!("the driver has no topology on node {name} yet; {NO_TOPOLOGY_HINT}")
-                })?;
-                let segments = location.segments_for_keys(&location.keys).ok_or_else(|| {
-                    format!("node {name} lacks one of the labels {:?}", location.keys)
-                })?;
-                Some((&location.keys, segments))
-            }
         };
-        let places = |keys: &BTreeSet<String>| -> Vec<_> {
-            locations.iter().filter_map(|it| it.segments_for_keys(keys)).collect()
-        };
-        let allowed: BTreeSet<_> =
-            self.allowed_topologies.iter().flat_map(topologies_of_term).collect();
-        let allowed: BTreeSet<_> = match &node {
-            Some((_, node)) if self.is_strict => {
-                if !self.allowed_topologies.is_empty()
-                    && !allowed.iter().any(|place| topology_contains_node(place, node))
-                {
-                    return Err("the StorageClass does not allow volumes on this node".to_owned());
-                }
-                [node.clone()].into()
-            }
-            _ if !self.allowed_topologies.is_empty() => allowed,
-            Some((keys, _)) => places(keys).into_iter().collect(),
-            None if !self.uses_immediate_topology => return Ok(None),
-            None => {
-                // Nodes may say more or less exactly where they are.
-                let keys: BTreeSet<_> = locations.iter().map(|location| &location.keys).collect();
-                let places: BTreeSet<_> =
-                    keys.into_iter().filter(|keys| !keys.is_empty()).flat_map(places).collect();
-                if places.is_empty() {
-                    return Err(format!(
-                        "the driver has no topology on any node yet; {NO_TOPOLOGY_HINT} or \
-                         --immediate-topology=false"
-                    ));
-                }
-                places
-            }
-        };
-        let mut allowed: Vec<_> = allowed.into_iter().collect();
-        // In the order of external-provisioner, because it decides which topology a PVC prefers.
-        allowed.sort_by_key(TopologySegments::len);
-        let mut preferred = allowed.clone();
-        if preferred.is_empty() {
+        let mut allowed: Vec<_> =
+            self.requisite_topologies(selected_node.as_ref(), locations)?.into_iter().collect();
+        if allowed.is_empty() {
             return Ok(None);
         }
-        let first = match &node {
-            Some((_, node)) => preferred
+        // The order must match external-provisioner's, because it decides which topology a PVC
+        // prefers.
+        allowed.sort_by_key(TopologySegments::len);
+        let first_preferred = match &selected_node {
+            Some(node) => allowed
                 .iter()
-                .position(|place| topology_contains_node(place, node))
+                .position(|topology| topology_contains_node(topology, &node.segments))
                 .ok_or("the StorageClass does not allow volumes on this node")?,
-            None => spreading_hash(self.pvc_name) as usize % preferred.len(),
+            None => spreading_hash(self.pvc_name) as usize % allowed.len(),
         };
-        preferred.rotate_left(first);
+        let mut preferred = allowed.clone();
+        preferred.rotate_left(first_preferred);
         Ok(Some(AccessibilityRequirements { allowed, preferred }))
+    }
+
+    /// Returns the topologies from which the driver may choose. An empty set means no restriction.
+    fn requisite_topologies(
+        self,
+        selected_node: Option<&SelectedNodeTopology<'_>>,
+        locations: &[NodeLocation],
+    ) -> Result<BTreeSet<TopologySegments>, String> {
+        let is_restricted_by_class = !self.allowed_topologies.is_empty();
+        let class_topologies: BTreeSet<_> =
+            self.allowed_topologies.iter().flat_map(topologies_of_term).collect();
+        if self.is_strict
+            && let Some(node) = selected_node
+        {
+            let contains_node = |topology| topology_contains_node(topology, &node.segments);
+            if is_restricted_by_class && !class_topologies.iter().any(contains_node) {
+                return Err("the StorageClass does not allow volumes on this node".to_owned());
+            }
+            return Ok([node.segments.clone()].into());
+        }
+        if is_restricted_by_class {
+            return Ok(class_topologies);
+        }
+        if let Some(node) = selected_node {
+            return Ok(topologies_for_keys(locations, node.keys));
+        }
+        if !self.uses_immediate_topology {
+            return Ok(BTreeSet::new());
+        }
+
+        // Nodes can have different sets of topology keys, such as a zone with or without a rack.
+        let key_sets: BTreeSet<_> = locations.iter().map(|location| &location.keys).collect();
+        let mut cluster_topologies = BTreeSet::new();
+        for keys in key_sets.into_iter().filter(|keys| !keys.is_empty()) {
+            cluster_topologies.extend(topologies_for_keys(locations, keys));
+        }
+        if cluster_topologies.is_empty() {
+            return Err(format!(
+                "the driver has no topology on any node yet; {NO_TOPOLOGY_HINT} or \
+                 --immediate-topology=false"
+            ));
+        }
+        Ok(cluster_topologies)
     }
 }
 
 /// Checks that the allowed topologies of a StorageClass permit volumes on a node.
 pub(crate) fn check_allowed_topologies(
     class: &StorageClass,
-    node: &Topology,
+    node_topology: &Topology,
 ) -> Result<(), String> {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
-    if terms.is_empty()
-        || terms
-            .iter()
-            .flat_map(topologies_of_term)
-            .any(|it| topology_contains_node(&it, &node.segments))
-    {
+    let contains_node = |topology| topology_contains_node(&topology, &node_topology.segments);
+    if terms.is_empty() || terms.iter().flat_map(topologies_of_term).any(contains_node) {
         return Ok(());
     }
     Err("the StorageClass does not allow volumes on this node".to_owned())
 }
 
 /// Returns whether a node is in a topology, which means that the node has all of its labels.
-fn topology_contains_node(place: &TopologySegments, node: &TopologySegments) -> bool {
-    place.iter().all(|(key, value)| node.get(key) == Some(value))
+fn topology_contains_node(topology: &TopologySegments, node_labels: &TopologySegments) -> bool {
+    topology.iter().all(|(key, value)| node_labels.get(key) == Some(value))
+}
+
+/// Returns the distinct topologies that the nodes have for the given topology keys.
+fn topologies_for_keys(
+    locations: &[NodeLocation],
+    keys: &BTreeSet<String>,
+) -> BTreeSet<TopologySegments> {
+    locations.iter().filter_map(|location| location.segments_for_keys(keys)).collect()
 }
 
 /// Expands one term of a StorageClass's allowed topologies into all combinations of its values.
 fn topologies_of_term(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
-    let expressions = term.match_label_expressions.iter().flatten();
-    let all = expressions.fold(vec![TopologySegments::new()], |places, expression| {
-        let with = |place: &TopologySegments, value: &String| {
-            let mut place = place.clone();
-            place.insert(expression.key.clone(), value.clone());
-            place
-        };
-        places
-            .iter()
-            .flat_map(|place| expression.values.iter().map(|value| with(place, value)))
-            .collect()
-    });
-    all.into_iter().filter(|place| !place.is_empty()).collect()
+    let mut topologies = vec![TopologySegments::new()];
+    for expression in term.match_label_expressions.iter().flatten() {
+        let mut extended_topologies = Vec::new();
+        for topology in &topologies {
+            for value in &expression.values {
+                let mut extended = topology.clone();
+                extended.insert(expression.key.clone(), value.clone());
+                extended_topologies.push(extended);
+            }
+        }
+        topologies = extended_topologies;
+    }
+    topologies.retain(|topology| !topology.is_empty());
+    topologies
 }
 
 /// Hashes the name of a PVC to choose its preferred topology, as external-provisioner does.
@@ -207,31 +245,34 @@ fn topologies_of_term(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
 /// The PVCs of a StatefulSet are named `TEMPLATE-SET-ORDINAL`, such as `data-web-1`. The hash
 /// ignores the template and adds the ordinal. So the PVCs of one pod prefer the same topology, and
 /// the pods are spread over different topologies.
-fn spreading_hash(claim: &str) -> u32 {
-    let numbered =
-        claim.rsplit_once('-').and_then(|(set, number)| Some((set, number.parse().ok()?)));
-    let (name, number): (_, u32) = match numbered {
-        Some((set, number)) => (set.rsplit_once('-').map_or(set, |(_, set)| set), number),
-        None => (claim, 0),
-    };
-    // FNV-1
-    let hash = name
+fn spreading_hash(pvc_name: &str) -> u32 {
+    let mut hashed_name = pvc_name;
+    let mut ordinal = 0;
+    if let Some((prefix, suffix)) = pvc_name.rsplit_once('-')
+        && let Ok(number) = suffix.parse::<u32>()
+    {
+        hashed_name = prefix.rsplit_once('-').map_or(prefix, |(_, set_name)| set_name);
+        ordinal = number;
+    }
+    let fnv1_hash = hashed_name
         .bytes()
         .fold(0x811c_9dc5_u32, |hash, byte| hash.wrapping_mul(0x0100_0193) ^ u32::from(byte));
-    hash.wrapping_add(number)
+    fnv1_hash.wrapping_add(ordinal)
 }
 
 /// A short-lived cache of the topologies of all nodes, read from the Node and CSINode objects.
 #[derive(Default)]
 pub(crate) struct NodeLocationCache {
-    known: Mutex<Option<(Instant, Arc<[NodeLocation]>)>>,
-    are_old: AtomicBool,
+    /// The locations of all nodes, and the time when they were read.
+    cached: Mutex<Option<(Instant, Arc<[NodeLocation]>)>>,
+    /// Whether the next lookup has to read the nodes again, even if the cache has not expired.
+    is_invalidated: AtomicBool,
 }
 
 impl NodeLocationCache {
     /// Makes the next lookup read the nodes from the API server again.
     pub(crate) fn invalidate(&self) {
-        self.are_old.store(true, Ordering::Relaxed);
+        self.is_invalidated.store(true, Ordering::Relaxed);
     }
 
     /// Returns the distinct topologies of all nodes on which the driver is registered.
@@ -241,18 +282,25 @@ impl NodeLocationCache {
         driver: &DriverInfo,
     ) -> Result<Vec<Topology>, ReconcileError> {
         let locations = self.all_locations(client, driver).await?;
-        let known = locations.iter().filter(|it| !it.keys.is_empty());
-        let places: BTreeSet<_> = known.filter_map(|it| it.segments_for_keys(&it.keys)).collect();
-        Ok(places.into_iter().map(|segments| Topology { segments }).collect())
+        let topologies: BTreeSet<_> = locations
+            .iter()
+            .filter(|location| !location.keys.is_empty())
+            .filter_map(|location| location.segments_for_keys(&location.keys))
+            .collect();
+        Ok(topologies.into_iter().map(|segments| Topology { segments }).collect())
     }
 
     /// Returns whether the cache already has a CSINode's node, with the same topology keys.
     ///
     /// Returns false while the cache is empty or locked.
-    pub(crate) fn is_csi_node_unchanged(&self, node: &CSINode, driver: &DriverInfo) -> bool {
-        let (new, known) = (node_location(None, node, driver), self.known.try_lock());
-        let mut all = known.iter().flat_map(|it| it.iter()).flat_map(|(_, all)| all.iter());
-        all.any(|it| Some(&it.node) == node.metadata.name.as_ref() && it.keys == new.keys)
+    pub(crate) fn is_csi_node_unchanged(&self, csi_node: &CSINode, driver: &DriverInfo) -> bool {
+        let new_keys = node_location(None, csi_node, driver).keys;
+        let Ok(cached) = self.cached.try_lock() else { return false };
+        let Some((_, locations)) = &*cached else { return false };
+        locations.iter().any(|location| {
+            Some(&location.node_name) == csi_node.metadata.name.as_ref()
+                && location.keys == new_keys
+        })
     }
 
     /// Chooses the topology requirements of a new volume, and reads the nodes if necessary.
@@ -264,22 +312,24 @@ impl NodeLocationCache {
         driver: &DriverInfo,
         request: TopologyRequest<'_>,
     ) -> Result<Option<AccessibilityRequirements>, ReconcileError> {
-        if (request.selected_node.is_none() || !request.is_strict)
-            && let places = request.requirements_among(&self.all_locations(client, driver).await?)
-            && (places.is_ok() || request.selected_node.is_none())
-        {
-            return Ok(places?);
+        let needs_all_nodes = request.selected_node.is_none() || !request.is_strict;
+        if needs_all_nodes {
+            let result = request.requirements_among(&self.all_locations(client, driver).await?);
+            if result.is_ok() || request.selected_node.is_none() {
+                return Ok(result?);
+            }
         }
-        // The node alone is enough, or has joined since the last look at all.
-        let name = request.selected_node.unwrap_or_default();
-        let node = Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(name).await?;
-        let drivers = Api::<CSINode>::all(client.clone()).get_opt(name).await?;
-        let own = node
-            .zip(drivers)
-            .map(|(node, drivers)| node_location(node.metadata.labels, &drivers, driver));
-        let places = request.requirements_among(own.as_slice())?;
+
+        // Either the selected node alone is enough, or it may have joined since the cache was read.
+        let node_name = request.selected_node.unwrap_or_default();
+        let node = Api::<PartialObjectMeta<Node>>::all(client.clone()).get_opt(node_name).await?;
+        let csi_node = Api::<CSINode>::all(client.clone()).get_opt(node_name).await?;
+        let selected_location = node
+            .zip(csi_node)
+            .map(|(node, csi_node)| node_location(node.metadata.labels, &csi_node, driver));
+        let requirements = request.requirements_among(selected_location.as_slice())?;
         if request.is_strict {
-            return Ok(places);
+            return Ok(requirements);
         }
         self.invalidate();
         Ok(request.requirements_among(&self.all_locations(client, driver).await?)?)
@@ -291,48 +341,49 @@ impl NodeLocationCache {
         client: &Client,
         driver: &DriverInfo,
     ) -> Result<Arc<[NodeLocation]>, ReconcileError> {
-        let nodes = Api::<PartialObjectMeta<Node>>::all(client.clone());
-        let drivers = Api::<CSINode>::all(client.clone());
-        // Many claims at once ask only once.
-        let mut known = self.known.lock().await;
-        if !self.are_old.swap(false, Ordering::Relaxed)
-            && let Some((time, locations)) = &*known
-            && time.elapsed() < NODE_CACHE_MAX_AGE
+        let node_api = Api::<PartialObjectMeta<Node>>::all(client.clone());
+        let csi_node_api = Api::<CSINode>::all(client.clone());
+        // The lock is held during the requests, so that a burst of PVCs lists the nodes only once.
+        let mut cached = self.cached.lock().await;
+        let was_invalidated = self.is_invalidated.swap(false, Ordering::Relaxed);
+        if !was_invalidated
+            && let Some((read_at, locations)) = &*cached
+            && read_at.elapsed() < NODE_CACHE_MAX_AGE
         {
             return Ok(Arc::clone(locations));
         }
-        *known = None;
-        let (mut labels, mut locations) = (BTreeMap::new(), Vec::new());
-        pagination::for_each_object(&nodes, ListParams::default(), |node| {
-            labels.insert(node.name_any(), node.metadata.labels);
+        *cached = None;
+
+        let mut labels_by_node = BTreeMap::new();
+        pagination::for_each_object(&node_api, ListParams::default(), |node| {
+            labels_by_node.insert(node.name_any(), node.metadata.labels);
         })
         .await?;
-        pagination::for_each_object(&drivers, ListParams::default(), |drivers| {
-            let node = labels.remove(&drivers.name_any());
-            locations.extend(node.map(|node| node_location(node, &drivers, driver)));
+        let mut locations = Vec::new();
+        pagination::for_each_object(&csi_node_api, ListParams::default(), |csi_node| {
+            if let Some(labels) = labels_by_node.remove(&csi_node.name_any()) {
+                locations.push(node_location(labels, &csi_node, driver));
+            }
         })
         .await?;
         let locations: Arc<[_]> = locations.into();
-        *known = Some((Instant::now(), Arc::clone(&locations)));
+        *cached = Some((Instant::now(), Arc::clone(&locations)));
         Ok(locations)
     }
 }
 
 /// Builds the location of a node from its labels and the driver's topology keys in its CSINode.
 fn node_location(
-    labels: Option<TopologySegments>,
-    drivers: &CSINode,
+    node_labels: Option<TopologySegments>,
+    csi_node: &CSINode,
     driver: &DriverInfo,
 ) -> NodeLocation {
-    let registered = driver.csi_node_entry(drivers);
-    let keys: BTreeSet<_> = registered
-        .and_then(|it| it.topology_keys.clone())
-        .unwrap_or_default()
-        .into_iter()
-        .collect();
-    let mut labels = labels.unwrap_or_default();
+    let registered_keys =
+        driver.csi_node_entry(csi_node).and_then(|entry| entry.topology_keys.clone());
+    let keys: BTreeSet<_> = registered_keys.unwrap_or_default().into_iter().collect();
+    let mut labels = node_labels.unwrap_or_default();
     labels.retain(|key, _| keys.contains(key));
-    NodeLocation { node: drivers.name_any(), keys, labels }
+    NodeLocation { node_name: csi_node.name_any(), keys, labels }
 }
 
 #[cfg(test)]
@@ -344,72 +395,86 @@ mod tests {
     /// Parses descriptions of nodes in the form `name zone rack`. A dash means that the driver does
     /// not use that label on the node.
     fn parse_locations(nodes: &[&str]) -> Vec<NodeLocation> {
-        let location = |text: &&str| {
-            let words: Vec<_> = text.split(' ').collect();
-            let labels =
-                ["zone", "rack"].into_iter().zip(&words[1..]).filter(|(_, it)| **it != "-");
-            let labels: TopologySegments =
-                labels.map(|(key, it)| (key.to_owned(), (*it).to_owned())).collect();
+        let mut locations = Vec::new();
+        for description in nodes {
+            let words: Vec<_> = description.split(' ').collect();
+            let mut labels = TopologySegments::new();
+            for (key, &value) in ["zone", "rack"].into_iter().zip(&words[1..]) {
+                if value != "-" {
+                    labels.insert(key.to_owned(), value.to_owned());
+                }
+            }
             let keys = labels.keys().cloned().collect();
-            NodeLocation { node: words[0].to_owned(), keys, labels }
-        };
-        nodes.iter().map(location).collect()
+            locations.push(NodeLocation { node_name: words[0].to_owned(), keys, labels });
+        }
+        locations
     }
 
     /// Formats each topology as `zone/rack`, and separates the topologies with spaces.
-    fn format_topologies(places: &[TopologySegments]) -> String {
-        let place =
-            |it: &TopologySegments| it.values().rev().cloned().collect::<Vec<_>>().join("/");
-        places.iter().map(place).collect::<Vec<_>>().join(" ")
+    fn format_topologies(topologies: &[TopologySegments]) -> String {
+        let format_topology = |topology: &TopologySegments| {
+            topology.values().rev().cloned().collect::<Vec<_>>().join("/")
+        };
+        topologies.iter().map(format_topology).collect::<Vec<_>>().join(" ")
     }
 
     /// Chooses the topology requirements for an example PVC, and describes them as
     /// `ALLOWED, first PREFERRED`.
     fn describe_requirements(
-        node: Option<&str>,
+        selected_node: Option<&str>,
         allowed: Value,
         is_strict: bool,
         nodes: &[&str],
     ) -> Result<String, String> {
         let allowed: Vec<_> = from_value(allowed).unwrap();
-        let wanted = TopologyRequest {
+        let request = TopologyRequest {
             pvc_name: "data-web-1",
-            selected_node: node,
+            selected_node,
             allowed_topologies: &allowed,
             is_strict,
             uses_immediate_topology: true,
         };
-        let places = wanted.requirements_among(&parse_locations(nodes))?.unwrap_or_default();
+        let requirements = request.requirements_among(&parse_locations(nodes))?.unwrap_or_default();
         Ok(format!(
             "{}, first {}",
-            format_topologies(&places.allowed),
-            format_topologies(&places.preferred[..1])
+            format_topologies(&requirements.allowed),
+            format_topologies(&requirements.preferred[..1])
         ))
     }
 
     #[test]
     fn the_selected_node_is_preferred_and_strict_topology_allows_only_its_topology() {
-        let allow = |values: Value| {
+        let allowed_topologies = |values: Value| {
             let expression =
                 |(key, values): (&String, &Value)| json!({"key": key, "values": values});
             let expressions: Vec<_> = values.as_object().unwrap().iter().map(expression).collect();
             json!([{"matchLabelExpressions": expressions}])
         };
         let nodes = ["a z1 r1", "b z1 r2", "c z2 r1", "d z2 r1"];
-        for (node, allowed, is_strict, expected) in [
+        for (selected_node, allowed, is_strict, expected) in [
             (Some("c"), json!([]), true, Ok("z2/r1, first z2/r1")),
             (Some("c"), json!([]), false, Ok("z1/r1 z2/r1 z1/r2, first z2/r1")),
-            (Some("c"), allow(json!({"zone": ["z1", "z2"]})), false, Ok("z1 z2, first z2")),
-            (Some("c"), allow(json!({"zone": ["z1", "z2"]})), true, Ok("z2/r1, first z2/r1")),
             (
                 Some("c"),
-                allow(json!({"zone": ["z1", "z2"], "rack": ["r1", "r3"]})),
+                allowed_topologies(json!({"zone": ["z1", "z2"]})),
+                false,
+                Ok("z1 z2, first z2"),
+            ),
+            (
+                Some("c"),
+                allowed_topologies(json!({"zone": ["z1", "z2"]})),
+                true,
+                Ok("z2/r1, first z2/r1"),
+            ),
+            (
+                Some("c"),
+                allowed_topologies(json!({"zone": ["z1", "z2"], "rack": ["r1", "r3"]})),
                 false,
                 Ok("z1/r1 z2/r1 z1/r3 z2/r3, first z2/r1"),
             ),
             (
                 Some("c"),
-                allow(json!({"zone": ["z1"]})),
+                allowed_topologies(json!({"zone": ["z1"]})),
                 true,
                 Err("the StorageClass does not allow volumes on this node"),
             ),
@@ -422,18 +487,19 @@ mod tests {
                 ),
             ),
         ] {
-            let found = describe_requirements(node, allowed.clone(), is_strict, &nodes);
+            let description =
+                describe_requirements(selected_node, allowed.clone(), is_strict, &nodes);
             let expected = expected.map(str::to_owned).map_err(str::to_owned);
-            assert_eq!(found, expected, "{node:?} {allowed} {is_strict}");
+            assert_eq!(description, expected, "{selected_node:?} {allowed} {is_strict}");
         }
     }
 
     #[test]
     fn a_pvc_without_a_selected_node_may_use_all_topologies_and_fails_if_none_exist() {
-        // One half of the cluster says less about where it is.
+        // Node b has a zone but no rack, and node c has no topology.
         let nodes = ["a z1 r1", "b z2 -", "c - -"];
-        let found = describe_requirements(None, json!([]), false, &nodes).unwrap();
-        assert!(found.starts_with("z1 z2 z1/r1, first "), "{found}");
+        let description = describe_requirements(None, json!([]), false, &nodes).unwrap();
+        assert!(description.starts_with("z1 z2 z1/r1, first "), "{description}");
         let error = describe_requirements(None, json!([]), false, &["c - -"]).unwrap_err();
         assert!(error.starts_with("the driver has no topology on any node yet"), "{error}");
         assert!(error.ends_with("Topology=false or --immediate-topology=false"), "{error}");
@@ -445,7 +511,7 @@ mod tests {
         assert_eq!(spreading_hash("data-web-2"), spreading_hash("data-web-1") + 1);
         assert_eq!(spreading_hash("web-2"), spreading_hash("data-web-2"));
         assert_eq!(spreading_hash("web"), spreading_hash("web-0"));
-        // FNV-1 of "a"
+        // This number is the FNV-1 hash of "a".
         assert_eq!(spreading_hash("a"), 0x050c_5d7e);
     }
 }

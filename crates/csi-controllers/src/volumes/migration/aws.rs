@@ -16,7 +16,7 @@ pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), Strin
     if let Some(parameters) = &mut class.parameters
         && parameters.keys().any(|key| key.eq_ignore_ascii_case("iopsPerGB"))
     {
-        // Without this, the driver refuses small volumes that the plugin created.
+        // Without this parameter, the driver rejects small volumes that the plugin accepted.
         parameters.entry("allowautoiopspergbincrease".into()).or_insert_with(|| "true".into());
     }
     zones::storage_class_to_csi(class, ZONE_KEY)
@@ -30,13 +30,12 @@ pub(super) fn take_as_csi_source(
     let disk =
         spec.aws_elastic_block_store.take().ok_or("expected a volume with awsElasticBlockStore")?;
     zones::pv_zones_to_csi(metadata, spec, ZONE_KEY);
+    let partition = disk.partition.unwrap_or(0).to_string();
     Ok(CSIPersistentVolumeSource {
         volume_handle: bare_volume_id(&disk.volume_id)?.into(),
         fs_type: disk.fs_type,
         read_only: disk.read_only,
-        volume_attributes: Some(
-            [("partition".into(), disk.partition.unwrap_or(0).to_string())].into(),
-        ),
+        volume_attributes: Some([("partition".into(), partition)].into()),
         ..Default::default()
     })
 }
@@ -47,14 +46,17 @@ pub(super) fn set_in_tree_source(
     spec: &mut PersistentVolumeSpec,
     source: CSIPersistentVolumeSource,
 ) -> Result<(), String> {
-    let partition = source.volume_attributes.unwrap_or_default().remove("partition");
-    let partition = partition
-        .map(|text| text.parse().map_err(|_| format!("expected a partition number, got {text:?}")));
+    let mut partition = None;
+    if let Some(text) = source.volume_attributes.unwrap_or_default().remove("partition") {
+        let number =
+            text.parse().map_err(|_| format!("expected a partition number, got {text:?}"))?;
+        partition = Some(number);
+    }
     spec.aws_elastic_block_store = Some(AWSElasticBlockStoreVolumeSource {
         volume_id: source.volume_handle,
         fs_type: source.fs_type,
         read_only: source.read_only,
-        partition: partition.transpose()?,
+        partition,
     });
     zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
@@ -62,18 +64,23 @@ pub(super) fn set_in_tree_source(
 /// Returns a volume ID without its optional prefix `aws://ZONE/`.
 fn bare_volume_id(volume_id: &str) -> Result<&str, String> {
     let Some(url) = volume_id.strip_prefix("aws://") else { return Ok(volume_id) };
-    // The kubelet parses a URL. With escapes or a query, it would see another ID than we do.
-    let plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-    match url.split_once('/').map(|(zone, path)| (zone, path.trim_matches('/'))) {
-        Some((zone, id)) if plain(zone) && plain(id) && id.starts_with("vol-") => Ok(id),
-        _ => Err(format!("expected a volume ID like aws://ZONE/vol-ID, got {volume_id:?}")),
+    // The kubelet parses the ID as a URL. With escapes or a query, it would get a different ID.
+    let is_plain = |text: &str| {
+        text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter))
+    };
+    if let Some((zone, path)) = url.split_once('/') {
+        let id = path.trim_matches('/');
+        if is_plain(zone) && is_plain(id) && id.starts_with("vol-") {
+            return Ok(id);
+        }
     }
+    Err(format!("expected a volume ID like aws://ZONE/vol-ID, got {volume_id:?}"))
 }
 
 /// Returns the region in the name of an AWS zone, such as `eu-west-1` for `eu-west-1a`.
 fn region_of_zone(zone: &str) -> Option<&str> {
-    let dashes: Vec<_> = zone.match_indices('-').map(|(index, _)| index).collect();
-    match dashes[..] {
+    let dash_positions: Vec<_> = zone.match_indices('-').map(|(index, _)| index).collect();
+    match dash_positions[..] {
         // An availability zone ends with the region's digit and a letter.
         [_, last] | [_, _, last] if zone.len() == last + 3 => zone.get(..last + 2),
         // Local Zones and Wavelength Zones add two or four words to the region.

@@ -17,11 +17,18 @@ const MANAGED_DISK_KIND: &str = "Managed";
 /// Translates the zones of an in-tree Azure Disk StorageClass for the CSI driver.
 pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), String> {
     zones::storage_class_to_csi(class, ZONE_KEY)?;
-    // A bare number is the fault domain of a node outside any zone. The driver reports an empty zone there.
-    let zones = zones::allowed_topology_requirements(class)
-        .filter(|label| label.key == ZONE_KEY)
-        .flat_map(|label| &mut label.values);
-    zones.filter(|zone| zone.bytes().all(|byte| byte.is_ascii_digit())).for_each(String::clear);
+    for requirement in zones::allowed_topology_requirements(class) {
+        if requirement.key != ZONE_KEY {
+            continue;
+        }
+        for zone in &mut requirement.values {
+            // A bare number is the fault domain of a node outside any zone. The driver reports an
+            // empty zone for such a node.
+            if zone.bytes().all(|byte| byte.is_ascii_digit()) {
+                zone.clear();
+            }
+        }
+    }
     Ok(())
 }
 
@@ -33,19 +40,19 @@ pub(super) fn take_as_csi_source(
     if let Some(kind) = disk.kind.filter(|kind| !kind.eq_ignore_ascii_case(MANAGED_DISK_KIND)) {
         return Err(format!("expected an Azure disk of kind {MANAGED_DISK_KIND}, got {kind:?}"));
     }
-    let attributes = [
+    let optional_attributes = [
         ("kind", Some(MANAGED_DISK_KIND.into())),
         ("cachingmode", disk.caching_mode),
         ("fstype", disk.fs_type.clone()),
     ];
+    let attributes =
+        optional_attributes.into_iter().filter_map(|(key, value)| Some((key.into(), value?)));
     Ok(CSIPersistentVolumeSource {
         volume_handle: disk.disk_uri,
-        // Unlike a CSI source, an Azure source can be stored with an empty type.
+        // Unlike a CSI source, an Azure source can be stored with an empty filesystem type.
         fs_type: disk.fs_type.filter(|fs_type| !fs_type.is_empty()),
         read_only: disk.read_only,
-        volume_attributes: Some(
-            attributes.into_iter().filter_map(|(key, value)| Some((key.into(), value?))).collect(),
-        ),
+        volume_attributes: Some(attributes.collect()),
         ..Default::default()
     })
 }
@@ -56,22 +63,23 @@ pub(super) fn set_in_tree_source(
     source: CSIPersistentVolumeSource,
 ) -> Result<(), String> {
     let uri = source.volume_handle;
+    let Some(disk_name) = disk_name_from_uri(&uri) else {
+        return Err(format!("expected the URI of an Azure disk, got {uri:?}"));
+    };
     let attributes = source.volume_attributes.unwrap_or_default();
-    let attribute = |name: &str| {
-        let found = attributes
+    let find_attribute = |name: &str| {
+        let entry = attributes
             .iter()
             .find(|(key, value)| key.eq_ignore_ascii_case(name) && !value.is_empty());
-        found.map(|(_, value)| value.clone())
+        entry.map(|(_, value)| value.clone())
     };
     spec.azure_disk = Some(AzureDiskVolumeSource {
-        disk_name: disk_name_from_uri(&uri)
-            .ok_or_else(|| format!("expected the URI of an Azure disk, got {uri:?}"))?
-            .into(),
+        disk_name: disk_name.into(),
         disk_uri: uri,
         kind: Some(MANAGED_DISK_KIND.into()),
-        caching_mode: attribute("cachingmode"),
-        // Set even if empty, or the API server would fill in ext4.
-        fs_type: Some(attribute("fstype").or(source.fs_type).unwrap_or_default()),
+        caching_mode: find_attribute("cachingmode"),
+        // The field is set even if it is empty, because the API server would fill in ext4.
+        fs_type: Some(find_attribute("fstype").or(source.fs_type).unwrap_or_default()),
         read_only: Some(source.read_only.unwrap_or(false)),
     });
     Ok(())
@@ -79,13 +87,15 @@ pub(super) fn set_in_tree_source(
 
 /// Returns the disk name in the URL of a blob or in the resource ID of a managed disk.
 fn disk_name_from_uri(uri: &str) -> Option<&str> {
-    let [first, second, last] =
-        if uri.get(..4).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http")) {
-            ["http", "://", "/vhds/"]
-        } else {
-            ["/subscriptions/", "/resourceGroups/", "/providers/Microsoft.Compute/disks/"]
-        };
-    let (_, name) = uri.split_once(first)?.1.split_once(second)?.1.rsplit_once(last)?;
+    let is_blob_url = uri.get(..4).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http"));
+    let [first_marker, second_marker, last_marker] = if is_blob_url {
+        ["http", "://", "/vhds/"]
+    } else {
+        ["/subscriptions/", "/resourceGroups/", "/providers/Microsoft.Compute/disks/"]
+    };
+    let (_, rest) = uri.split_once(first_marker)?;
+    let (_, rest) = rest.split_once(second_marker)?;
+    let (_, name) = rest.rsplit_once(last_marker)?;
     (!name.is_empty()).then_some(name)
 }
 
@@ -112,9 +122,9 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn the_disk_name_is_found_in_managed_disk_ids_and_in_blob_urls(owner in "[^/]{1,9}", name in "[^/]{1,20}") {
-            let managed = format!("/subscriptions/s/resourceGroups/{owner}/providers/Microsoft.Compute/disks/{name}");
-            for uri in [managed, format!("https://{owner}/vhds/{name}")] {
+        fn the_disk_name_is_found_in_managed_disk_ids_and_in_blob_urls(account in "[^/]{1,9}", name in "[^/]{1,20}") {
+            let managed = format!("/subscriptions/s/resourceGroups/{account}/providers/Microsoft.Compute/disks/{name}");
+            for uri in [managed, format!("https://{account}/vhds/{name}")] {
                 prop_assert_eq!(disk_name_from_uri(&uri), Some(name.as_str()));
             }
         }

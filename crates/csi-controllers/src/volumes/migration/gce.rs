@@ -29,11 +29,13 @@ pub(super) fn take_as_csi_source(
 ) -> Result<CSIPersistentVolumeSource, String> {
     let disk = spec.gce_persistent_disk.take().ok_or("expected a volume with gcePersistentDisk")?;
     zones::pv_zones_to_csi(metadata, spec, ZONE_KEY);
-    // The plugin accepted any list of modes, and old volumes have lists that the driver refuses.
+    // The plugin accepted any list of access modes, so old PVs have lists that the driver rejects.
     if let Some(modes) = &mut spec.access_modes {
-        let has = |mode: &str| modes.iter().any(|other| other == mode);
-        let read_only = has("ReadOnlyMany") && !has("ReadWriteOnce") && !has("ReadWriteMany");
-        *modes = vec![if read_only { "ReadOnlyMany" } else { "ReadWriteOnce" }.into()];
+        let has_mode = |mode: &str| modes.iter().any(|pv_mode| pv_mode == mode);
+        let is_read_only =
+            has_mode("ReadOnlyMany") && !has_mode("ReadWriteOnce") && !has_mode("ReadWriteMany");
+        let mode = if is_read_only { "ReadOnlyMany" } else { "ReadWriteOnce" };
+        *modes = vec![mode.into()];
     }
     let partition = disk.partition.filter(|&number| number != 0).map(|number| number.to_string());
     Ok(CSIPersistentVolumeSource {
@@ -51,18 +53,20 @@ pub(super) fn set_in_tree_source(
     spec: &mut PersistentVolumeSpec,
     source: CSIPersistentVolumeSource,
 ) -> Result<(), String> {
-    let partition = source
-        .volume_attributes
-        .unwrap_or_default()
-        .remove("partition")
-        .filter(|text| !text.is_empty());
-    let partition = partition
-        .map(|text| text.parse().map_err(|_| format!("expected a partition number, got {text:?}")));
+    let disk_name = non_empty_disk_name(GceResourceId::parse(&source.volume_handle)?.name)?;
+    let mut partition = None;
+    if let Some(text) = source.volume_attributes.unwrap_or_default().remove("partition")
+        && !text.is_empty()
+    {
+        let number =
+            text.parse().map_err(|_| format!("expected a partition number, got {text:?}"))?;
+        partition = Some(number);
+    }
     spec.gce_persistent_disk = Some(GCEPersistentDiskVolumeSource {
-        pd_name: non_empty_disk_name(GceResourceId::parse(&source.volume_handle)?.name)?.into(),
+        pd_name: disk_name.into(),
         fs_type: source.fs_type,
         read_only: source.read_only,
-        partition: partition.transpose()?,
+        partition,
     });
     zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
@@ -77,7 +81,7 @@ pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, Strin
     let location = match (disk.scope, disk.location) {
         ("zones", UNSPECIFIED) => node.location,
         ("regions", UNSPECIFIED) => zones::common_region(&[node.location], region_of_zone)?,
-        ("zones" | "regions", known) => known,
+        ("zones" | "regions", disk_location) => disk_location,
         _ => return Err(format!("expected the ID of a zonal or regional disk, got {handle:?}")),
     };
     Ok(GceResourceId { project: node.project, location, ..disk }.to_string())
@@ -96,14 +100,13 @@ struct GceResourceId<'a> {
 impl<'a> GceResourceId<'a> {
     /// Parses an ID of the form `projects/PROJECT/zones/ZONE/KIND/NAME`.
     fn parse(id: &'a str) -> Result<Self, String> {
-        match id.split('/').collect::<Vec<_>>()[..] {
-            [_, project, scope, location, _, name, ..] => {
-                Ok(Self { project, scope, location, name })
-            }
-            _ => Err(format!(
+        let parts: Vec<_> = id.split('/').collect();
+        let [_, project, scope, location, _, name, ..] = parts[..] else {
+            return Err(format!(
                 "expected an ID like projects/PROJECT/zones/ZONE/KIND/NAME, got {id:?}"
-            )),
-        }
+            ));
+        };
+        Ok(Self { project, scope, location, name })
     }
 }
 
@@ -116,21 +119,19 @@ impl fmt::Display for GceResourceId<'_> {
 /// Builds the CSI volume handle of an in-tree PV from its zone label and the name of its disk.
 ///
 /// A disk in several zones gets a regional handle.
-fn csi_volume_handle(metadata: &ObjectMeta, name: &str) -> Result<String, String> {
-    // Unlike for the node affinity, the beta label comes first.
-    let mut labels = [zones::BETA_KEYS, zones::STABLE_KEYS]
+fn csi_volume_handle(metadata: &ObjectMeta, disk_name: &str) -> Result<String, String> {
+    // The beta label takes precedence here, unlike in the translation of the node affinity.
+    let zone_label = [zones::BETA_KEYS, zones::STABLE_KEYS]
         .into_iter()
-        .filter_map(|keys| zones::label_value(metadata, keys.zone));
-    let zones: Vec<_> = labels
-        .find(|label| !label.is_empty())
-        .unwrap_or(UNSPECIFIED)
-        .split(zones::ZONE_SEPARATOR)
-        .collect();
-    let (scope, location) = match zones[..] {
+        .filter_map(|keys| zones::label_value(metadata, keys.zone))
+        .find(|value| !value.is_empty());
+    let disk_zones: Vec<_> =
+        zone_label.unwrap_or(UNSPECIFIED).split(zones::ZONE_SEPARATOR).collect();
+    let (scope, location) = match disk_zones[..] {
         [zone] => ("zones", zone),
-        _ => ("regions", zones::common_region(&zones, region_of_zone)?),
+        _ => ("regions", zones::common_region(&disk_zones, region_of_zone)?),
     };
-    Ok(GceResourceId { project: UNSPECIFIED, scope, location, name }.to_string())
+    Ok(GceResourceId { project: UNSPECIFIED, scope, location, name: disk_name }.to_string())
 }
 
 /// Returns a disk name unchanged, or an error if the name is empty.
@@ -140,9 +141,8 @@ fn non_empty_disk_name(name: &str) -> Result<&str, String> {
 
 /// Returns the region in the name of a GCE zone, such as `us-east1` for `us-east1-b`.
 fn region_of_zone(zone: &str) -> Option<&str> {
-    zone.rsplit_once('-')
-        .map(|(region, _)| region)
-        .filter(|region| region.matches('-').count() == 1)
+    let (region, _) = zone.rsplit_once('-')?;
+    (region.matches('-').count() == 1).then_some(region)
 }
 
 #[cfg(test)]
@@ -156,15 +156,15 @@ mod tests {
 
     #[test]
     fn repairing_a_handle_takes_the_unspecified_project_and_location_from_the_node_id() {
-        for (old, new) in [
+        for (incomplete, repaired) in [
             ("UNSPECIFIED/zones/UNSPECIFIED", "p/zones/us-east1-b"),
             ("UNSPECIFIED/zones/us-east1-c", "p/zones/us-east1-c"),
             ("UNSPECIFIED/regions/UNSPECIFIED", "p/regions/us-east1"),
             ("other/zones/us-east1-c", "other/zones/us-east1-c"),
         ] {
             assert_eq!(
-                repair_handle(&format!("projects/{old}/disks/d"), NODE_ID),
-                Ok(format!("projects/{new}/disks/d"))
+                repair_handle(&format!("projects/{incomplete}/disks/d"), NODE_ID),
+                Ok(format!("projects/{repaired}/disks/d"))
             );
         }
     }

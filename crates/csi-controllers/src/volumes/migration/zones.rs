@@ -38,7 +38,7 @@ pub(super) fn storage_class_to_csi(
     driver_key: &str,
 ) -> Result<(), String> {
     for (name, value) in class.parameters.take().unwrap_or_default() {
-        let values = match name.to_ascii_lowercase().as_str() {
+        let zones = match name.to_ascii_lowercase().as_str() {
             "zone" => vec![value],
             "zones" => value.split(',').map(String::from).collect(),
             _ => {
@@ -52,13 +52,14 @@ pub(super) fn storage_class_to_csi(
                 "expected only one of zone, zones and allowedTopologies in the StorageClass".into(),
             );
         }
-        let zones = TopologySelectorLabelRequirement { key: driver_key.into(), values };
-        terms.push(TopologySelectorTerm { match_label_expressions: Some(vec![zones]) });
+        let requirement =
+            TopologySelectorLabelRequirement { key: driver_key.into(), values: zones };
+        terms.push(TopologySelectorTerm { match_label_expressions: Some(vec![requirement]) });
     }
-    for zones in allowed_topology_requirements(class)
-        .filter(|label| label.key == STABLE_KEYS.zone || label.key == BETA_KEYS.zone)
-    {
-        zones.key = driver_key.into();
+    for requirement in allowed_topology_requirements(class) {
+        if requirement.key == STABLE_KEYS.zone || requirement.key == BETA_KEYS.zone {
+            requirement.key = driver_key.into();
+        }
     }
     Ok(())
 }
@@ -67,11 +68,8 @@ pub(super) fn storage_class_to_csi(
 pub(super) fn allowed_topology_requirements(
     class: &mut StorageClass,
 ) -> impl Iterator<Item = &mut TopologySelectorLabelRequirement> {
-    class
-        .allowed_topologies
-        .iter_mut()
-        .flatten()
-        .flat_map(|term| term.match_label_expressions.iter_mut().flatten())
+    let terms = class.allowed_topologies.iter_mut().flatten();
+    terms.flat_map(|term| term.match_label_expressions.iter_mut().flatten())
 }
 
 /// Puts the zones of an in-tree PV into its node affinity, under the driver's topology key.
@@ -90,22 +88,20 @@ pub(super) fn pv_zones_to_csi(
         return;
     }
 
-    // The oldest volumes have their zones only in a label.
-    let zones = label_value(metadata, keys.zone).unwrap_or_default().split(ZONE_SEPARATOR);
-    let zones: BTreeSet<_> = zones.map(str::trim).filter(|zone| !zone.is_empty()).collect();
-    if !zones.is_empty() {
-        let terms = &mut spec
-            .node_affinity
-            .get_or_insert_default()
-            .required
-            .get_or_insert_default()
-            .node_selector_terms;
-        if terms.is_empty() {
-            terms.push(NodeSelectorTerm::default());
-        }
-        for term in terms {
-            add_requirement(term, driver_key, zones.iter().map(|&zone| zone.into()).collect());
-        }
+    // The oldest PVs have their zones only in a label.
+    let zone_label = label_value(metadata, keys.zone).unwrap_or_default();
+    let zones: BTreeSet<_> =
+        zone_label.split(ZONE_SEPARATOR).map(str::trim).filter(|zone| !zone.is_empty()).collect();
+    if zones.is_empty() {
+        return;
+    }
+    let affinity = spec.node_affinity.get_or_insert_default();
+    let terms = &mut affinity.required.get_or_insert_default().node_selector_terms;
+    if terms.is_empty() {
+        terms.push(NodeSelectorTerm::default());
+    }
+    for term in terms {
+        add_requirement(term, driver_key, zones.iter().map(|&zone| zone.into()).collect());
     }
 }
 
@@ -121,9 +117,8 @@ pub(super) fn pv_zones_from_csi(
     let keys = label_keys_in_use(metadata, terms);
     rename_key(terms, driver_key, keys.zone);
     for term in terms.iter_mut().filter(|term| !term_has_key(term, keys.region)) {
-        let region =
-            common_region(&values_of_key(std::slice::from_ref(term), keys.zone), region_of_zone)?
-                .to_owned();
+        let term_zones = values_of_key(std::slice::from_ref(term), keys.zone);
+        let region = common_region(&term_zones, region_of_zone)?.to_owned();
         add_requirement(term, keys.region, vec![region]);
     }
 
@@ -145,10 +140,13 @@ pub(super) fn common_region<'a>(
     zones: &[&'a str],
     region_of_zone: ZoneToRegion,
 ) -> Result<&'a str, String> {
-    let mut regions = zones.iter().map(|zone| region_of_zone(zone));
-    let region =
-        regions.next().flatten().filter(|&first| regions.all(|other| other == Some(first)));
-    region.ok_or_else(|| format!("expected valid zones of one region, got {zones:?}"))
+    if let [first_zone, other_zones @ ..] = zones
+        && let Some(region) = region_of_zone(first_zone)
+        && other_zones.iter().all(|zone| region_of_zone(zone) == Some(region))
+    {
+        return Ok(region);
+    }
+    Err(format!("expected valid zones of one region, got {zones:?}"))
 }
 
 pub(super) fn label_value<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
@@ -159,13 +157,13 @@ pub(super) fn label_value<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a
 ///
 /// The node affinity takes precedence over the labels. The default is the stable keys.
 fn label_keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> TopologyLabelKeys {
-    let of_affinity = [STABLE_KEYS, BETA_KEYS]
+    let keys_in_affinity = [STABLE_KEYS, BETA_KEYS]
         .into_iter()
         .find(|keys| terms.iter().any(|term| term_has_key(term, keys.zone)));
-    let of_labels = [STABLE_KEYS, BETA_KEYS]
+    let keys_in_labels = [STABLE_KEYS, BETA_KEYS]
         .into_iter()
         .find(|keys| label_value(metadata, keys.zone).is_some());
-    of_affinity.or(of_labels).unwrap_or(STABLE_KEYS)
+    keys_in_affinity.or(keys_in_labels).unwrap_or(STABLE_KEYS)
 }
 
 /// Returns the terms of a PV's required node affinity, or an empty slice if the PV has none.
@@ -175,25 +173,26 @@ fn node_selector_terms(spec: &mut PersistentVolumeSpec) -> &mut [NodeSelectorTer
 }
 
 fn term_has_key(term: &NodeSelectorTerm, key: &str) -> bool {
-    term.match_expressions.iter().flatten().any(|label| label.key == key)
+    term.match_expressions.iter().flatten().any(|requirement| requirement.key == key)
 }
 
 /// Returns the values that node selector terms list for a label key, sorted and without duplicates.
 fn values_of_key<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
-    let labels = terms
-        .iter()
-        .flat_map(|term| term.match_expressions.iter().flatten())
-        .filter(|label| label.key == key);
-    let values: BTreeSet<_> =
-        labels.flat_map(|label| label.values.iter().flatten()).map(String::as_str).collect();
+    let mut values = BTreeSet::new();
+    for requirement in terms.iter().flat_map(|term| term.match_expressions.iter().flatten()) {
+        if requirement.key == key {
+            values.extend(requirement.values.iter().flatten().map(String::as_str));
+        }
+    }
     values.into_iter().collect()
 }
 
 /// Replaces a label key with another key in all requirements of the node selector terms.
-fn rename_key(terms: &mut [NodeSelectorTerm], from: &str, to: &str) {
-    let labels = terms.iter_mut().flat_map(|term| term.match_expressions.iter_mut().flatten());
-    for label in labels.filter(|label| label.key == from) {
-        label.key = to.into();
+fn rename_key(terms: &mut [NodeSelectorTerm], old_key: &str, new_key: &str) {
+    let requirements =
+        terms.iter_mut().flat_map(|term| term.match_expressions.iter_mut().flatten());
+    for requirement in requirements.filter(|requirement| requirement.key == old_key) {
+        requirement.key = new_key.into();
     }
 }
 
