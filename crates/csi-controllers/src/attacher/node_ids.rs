@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
+use crate::api::client::with_retry_flag;
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::runtime::context::ControllerContext;
@@ -34,7 +35,9 @@ impl NodeIdCache {
         node_name: &str,
     ) -> Result<Option<String>, ReconcileError> {
         let lookup = self.shared_lookup(node_name);
-        lookup.get_or_try_init(|| read_node_id(context, node_name)).await.cloned()
+        // Healthy VolumeAttachments share this request, so it must not wait behind retries.
+        let read = || with_retry_flag(false, read_node_id(context, node_name));
+        lookup.get_or_try_init(read).await.cloned()
     }
 
     /// Removes the expired lookups, and returns the current or a new lookup for a node.

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use super::create_request::{is_pending, storage_class_name};
 use super::storage_classes::{StorageClassCache, has_immediate_binding};
+use crate::api::client::PriorityMutex;
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
@@ -65,7 +66,7 @@ pub(super) fn start(
         node_name: node.name.clone(),
         classes: classes.clone(),
         waiting_pvcs: Mutex::default(),
-        ranks: tokio::sync::Mutex::default(),
+        ranks: PriorityMutex::default(),
     });
     let queue = WorkQueue::start(context, watches, Arc::clone(&reporter));
     watches.pvc_listeners.push(Box::new(move |event| {
@@ -85,7 +86,7 @@ struct NoCapacityReporter {
     waiting_pvcs: Mutex<HashMap<ObjectId, String>>,
     /// The latest result of [`Self::reporting_rank`] for each StorageClass, with the time when it
     /// was computed. All PVCs of a StorageClass share the result.
-    ranks: tokio::sync::Mutex<HashMap<String, (Instant, Option<u32>)>>,
+    ranks: PriorityMutex<HashMap<String, (Instant, Option<u32>)>>,
 }
 
 /// The warning that this node will emit for the PVCs of a StorageClass without capacity.

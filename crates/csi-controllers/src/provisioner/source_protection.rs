@@ -20,12 +20,12 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
 use kube::api::{ListParams, ObjectMeta};
 use kube::runtime::watcher::Event;
-use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use super::create_request::{ProvisioningRequest, is_pending};
 use super::data_source::{PvcDataSource, SourceKind, read_snapshot_content};
 use super::unfinished_volumes::UnfinishedVolumes;
+use crate::api::client::{PriorityGuard, PriorityMutex};
 use crate::api::error::ReconcileError;
 use crate::api::metadata::{change_finalizer, update_metadata};
 use crate::api::object_id::{ObjectId, ObjectKey};
@@ -57,7 +57,7 @@ pub(super) struct SourceProtection {
     is_leader: bool,
     /// The locks for the sources, chosen by a hash of the source's name. A lock is held from the
     /// check whether the source is needed until the finalizer is written.
-    source_locks: [Mutex<()>; 16],
+    source_locks: [PriorityMutex<()>; 16],
     /// The guard that logs a missing RBAC permission for VolumeSnapshots only once.
     forbidden_warning: Once,
 }
@@ -405,7 +405,7 @@ impl SourceProtection {
     }
 
     /// Takes the lock for a source PVC or VolumeSnapshot. Different sources can share a lock.
-    async fn lock_source(&self, source: &ObjectKey) -> MutexGuard<'_, ()> {
+    async fn lock_source(&self, source: &ObjectKey) -> PriorityGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
         self.source_locks[hash as usize % self.source_locks.len()].lock().await
     }

@@ -26,7 +26,6 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Resource, ResourceExt};
 use serde_json::json;
-use tokio::sync::Mutex;
 use tonic::Code;
 
 use self::pvc_status::{
@@ -35,6 +34,7 @@ use self::pvc_status::{
     next_target_size, pv_capacity,
 };
 use super::bound_pvcs::{self, patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
+use crate::api::client::PriorityMutex;
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
@@ -51,7 +51,7 @@ use crate::volumes::{csi_conversion, secrets};
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let reconciler = ExpansionReconciler {
         context: context.clone(),
-        reservation_lock: Mutex::default(),
+        reservation_lock: PriorityMutex::default(),
         forbidden_warning: Once::new(),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
@@ -67,7 +67,7 @@ struct ExpansionReconciler {
     context: ControllerContext,
     /// The lock that is held while free space is reserved for a PVC, so that no other PVC gets the
     /// same space.
-    reservation_lock: Mutex<()>,
+    reservation_lock: PriorityMutex<()>,
     /// The guard that logs a missing RBAC permission to list pods only once.
     forbidden_warning: Once,
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kube::ResourceExt;
 use kube::api::ListParams;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::kind_names::GROUP_MEMBER_ANNOTATION;
+use crate::api::client::PriorityMutex;
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
@@ -26,7 +26,7 @@ const GROUP_LIST_MAX_AGE: Duration = Duration::from_secs(8);
 
 /// A cache of the statuses of the driver's unready group snapshots, with the time of their list.
 #[derive(Default)]
-pub(super) struct UnreadyGroupCache(Mutex<Option<(Instant, Vec<SnapshotContentStatus>)>>);
+pub(super) struct UnreadyGroupCache(PriorityMutex<Option<(Instant, Vec<SnapshotContentStatus>)>>);
 
 impl UnreadyGroupCache {
     /// Returns whether a member snapshot has to wait, because neither its group nor the group's

@@ -12,8 +12,8 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::ListParams;
 use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
-use tokio::sync::Mutex;
 
+use crate::api::client::PriorityMutex;
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
@@ -27,7 +27,7 @@ pub(crate) struct AttachedPvs {
     /// The resource version up to which `pv_names` is known to be complete.
     complete_version: Arc<AtomicU64>,
     /// The lock that makes workers check the watch one at a time, so that they share one request.
-    check_lock: Arc<Mutex<()>>,
+    check_lock: Arc<PriorityMutex<()>>,
 }
 
 impl AttachedPvs {

@@ -16,9 +16,9 @@ use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::api::client::PriorityMutex;
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::pagination;
@@ -264,7 +264,7 @@ fn spreading_hash(pvc_name: &str) -> u32 {
 #[derive(Default)]
 pub(crate) struct NodeLocationCache {
     /// The locations of all nodes, and the time when they were read.
-    cached: Mutex<Option<(Instant, Arc<[NodeLocation]>)>>,
+    cached: PriorityMutex<Option<(Instant, Arc<[NodeLocation]>)>>,
     /// Whether the next lookup has to read the nodes again, even if the cache has not expired.
     is_invalidated: AtomicBool,
 }

@@ -5,6 +5,7 @@
 //! therefore never waits for more than one retry, and the limit still holds for all requests
 //! together.
 
+use std::cell::Cell;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 
 tokio::task_local! {
     /// Whether this task works on an object whose last attempt has failed.
-    static IS_RETRY: bool;
+    static IS_RETRY: Cell<bool>;
 }
 
 /// Runs `work`, and tells the [`RateLimiter`] whether the requests of `work` belong to a retry.
@@ -23,7 +24,27 @@ pub(crate) fn with_retry_flag<F: Future>(
     is_retry: bool,
     work: F,
 ) -> impl Future<Output = F::Output> {
-    IS_RETRY.scope(is_retry, work)
+    IS_RETRY.scope(Cell::new(is_retry), work)
+}
+
+/// A guard that keeps the requests of the current task from counting as a retry, until the guard is
+/// dropped.
+pub(super) struct RetryFlagSuspension {
+    was_retry: bool,
+}
+
+impl RetryFlagSuspension {
+    pub(super) fn begin() -> Self {
+        Self { was_retry: IS_RETRY.try_with(Cell::take).unwrap_or(false) }
+    }
+}
+
+impl Drop for RetryFlagSuspension {
+    fn drop(&mut self) {
+        if self.was_retry {
+            _ = IS_RETRY.try_with(|is_retry| is_retry.set(true));
+        }
+    }
 }
 
 /// A token bucket that limits the rate of requests. Clones share the tokens.
@@ -53,7 +74,7 @@ impl RateLimiter {
     /// Waits for the retry lock and returns its guard, if the current task is a retry. Returns
     /// `None` immediately for all other tasks.
     pub(super) async fn wait_for_earlier_retries(&self) -> Option<MutexGuard<'_, ()>> {
-        let is_retry = IS_RETRY.try_get().unwrap_or(false);
+        let is_retry = IS_RETRY.try_with(Cell::get).unwrap_or(false);
         if is_retry { Some(self.retry_lock.lock().await) } else { None }
     }
 

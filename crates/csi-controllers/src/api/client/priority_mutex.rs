@@ -1,0 +1,64 @@
+//! Provides the mutex for work that makes API requests while other objects wait for it.
+//!
+//! Under a rate limit, the requests of a retry wait behind all other retries. If a retry waited
+//! there while it held a mutex, a healthy object that needs the mutex would wait just as long. So
+//! the holder of a [`PriorityMutex`] does not count as a retry.
+
+use std::ops::{Deref, DerefMut};
+
+use tokio::sync::{Mutex, MutexGuard};
+
+use super::rate_limit::RetryFlagSuspension;
+
+/// An async mutex whose holder makes API requests with the priority of a healthy object.
+#[derive(Default)]
+pub(crate) struct PriorityMutex<T>(Mutex<T>);
+
+/// The access to the value in a [`PriorityMutex`]. Dropping the guard unlocks the mutex, and
+/// restores the task's earlier priority.
+pub(crate) struct PriorityGuard<'a, T> {
+    guard: MutexGuard<'a, T>,
+    _suspension: RetryFlagSuspension,
+}
+
+impl<T> PriorityMutex<T> {
+    pub(crate) async fn lock(&self) -> PriorityGuard<'_, T> {
+        let guard = self.0.lock().await;
+        PriorityGuard { guard, _suspension: RetryFlagSuspension::begin() }
+    }
+}
+
+impl<T> Deref for PriorityGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.guard
+    }
+}
+
+impl<T> DerefMut for PriorityGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.guard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU32;
+
+    use super::*;
+    use crate::api::client::{RateLimiter, with_retry_flag};
+
+    #[tokio::test]
+    async fn a_retry_does_not_wait_behind_other_retries_while_it_holds_a_priority_mutex() {
+        let rate_limiter = RateLimiter::new(Some(1.0), NonZeroU32::MIN).unwrap();
+        let mutex = PriorityMutex::<()>::default();
+        let retry = async {
+            let guard = mutex.lock().await;
+            assert!(rate_limiter.wait_for_earlier_retries().await.is_none());
+            drop(guard);
+            assert!(rate_limiter.wait_for_earlier_retries().await.is_some());
+        };
+        with_retry_flag(true, retry).await;
+    }
+}
