@@ -13,6 +13,7 @@ use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
 const ATTACH_METHOD: &str = "ControllerPublishVolume";
+const CREATE_PV: &str = "POST persistentvolumes";
 
 /// Runs an attacher that checks its attachments with ListVolumes every 20 ms, and whose backoff is
 /// longer than the test. The first calls to the driver fail with `errors`.
@@ -116,6 +117,49 @@ async fn creating_a_pv_is_retried_after_a_403_without_another_create_volume() {
         (cluster.api.request_count(request), cluster.driver.call_count("CreateVolume")),
         (4, 1)
     );
+}
+
+/// Runs a provisioner with the pending PVC `data`, and waits until the API server has rejected the
+/// PV twice. The API server keeps rejecting PVs.
+async fn start_with_rejected_pv() -> TestCluster {
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--retry-interval-start=10ms --retry-interval-max=50ms");
+    cluster.api.forbid(CREATE_PV);
+    cluster.run_controllers();
+    cluster.create_pvc("data", &[]);
+    wait_for_pv_attempts(&cluster, 2).await;
+    cluster
+}
+
+/// Waits until the provisioner has tried `count` more times to create a PV.
+async fn wait_for_pv_attempts(cluster: &TestCluster, count: usize) {
+    let expected = cluster.api.request_count(CREATE_PV) + count;
+    eventually("the PV is retried", || cluster.api.request_count(CREATE_PV) >= expected).await;
+}
+
+#[tokio::test]
+async fn a_rejected_pv_gets_the_settings_of_a_recreated_storage_class() {
+    let cluster = start_with_rejected_pv().await;
+    let mut class = cluster.api.get("storageclasses", "disk").unwrap();
+    cluster.api.delete("storageclasses", "disk");
+    class["metadata"] = json!({"name": "disk", "uid": "recreated"});
+    class["reclaimPolicy"] = json!("Retain");
+    cluster.api.put("storageclasses", class);
+    eventually("CreateVolume is repeated", || cluster.driver.call_count("CreateVolume") > 1).await;
+    cluster.api.clear_faults();
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    let pvs = cluster.api.list("persistentvolumes");
+    assert_eq!(pvs[0]["spec"]["persistentVolumeReclaimPolicy"], "Retain");
+}
+
+#[tokio::test]
+async fn deleting_a_pvc_whose_pv_is_rejected_causes_no_further_create_volume() {
+    let cluster = start_with_rejected_pv().await;
+    cluster.delete_pvc("data");
+    wait_for_pv_attempts(&cluster, 3).await;
+    cluster.api.clear_faults();
+    eventually("the volume is deleted", || cluster.driver.volume_ids().is_empty()).await;
+    assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
 }
 
 #[tokio::test]

@@ -79,6 +79,9 @@ pub(super) struct ProvisioningRequest {
     /// The volume that the driver has returned, kept in memory until its PV has been written.
     #[serde(skip)]
     pub(super) created_volume: Option<Arc<Volume>>,
+    /// Whether the API server has rejected every attempt to write the PV for `created_volume`.
+    #[serde(skip)]
+    pub(super) was_pv_rejected: bool,
 }
 
 /// Returns whether a PVC waits for a new volume: it is neither bound nor being deleted.
@@ -158,6 +161,7 @@ impl ProvisioningRequest {
             earlier_calls: Vec::new(),
             never_had_pv: true,
             created_volume: None,
+            was_pv_rejected: false,
         })
     }
 

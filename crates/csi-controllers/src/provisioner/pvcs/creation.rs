@@ -215,9 +215,10 @@ impl PvcReconciler {
         let request_with_pv = Arc::new(ProvisioningRequest {
             never_had_pv: false,
             created_volume: Some(Arc::new(volume)),
+            was_pv_rejected: false,
             ..ProvisioningRequest::clone(request)
         });
-        self.unfinished.save(request_with_pv).await?;
+        self.unfinished.save(Arc::clone(&request_with_pv)).await?;
         match Api::<PersistentVolume>::all(client.clone()).create_without_parsing(pv).await {
             Ok(()) => {}
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
@@ -226,7 +227,16 @@ impl PvcReconciler {
                 self.finish_with_existing_pv(request, volume_id).await?;
                 return Ok(false);
             }
-            Err(error) => return Err(pv_creation_error(error)),
+            Err(error) => {
+                let is_rejection =
+                    matches!(&error, kube::Error::Api(status) if (400..500).contains(&status.code));
+                if is_rejection && (request.never_had_pv || request.was_pv_rejected) {
+                    let mut rejected_request = Arc::unwrap_or_clone(request_with_pv);
+                    rejected_request.was_pv_rejected = true;
+                    self.unfinished.save(Arc::new(rejected_request)).await?;
+                }
+                return Err(pv_creation_error(error));
+            }
         }
         self.protection.finish_request(request).await?;
         tracing::info!(volume = pv_name, claim = %pvc_id.key, "volume created");

@@ -52,7 +52,7 @@ impl PvcReconciler {
         // A bound PVC gets another step name, so that it does not wait for the backoff of "create".
         let step = if pvc_state == PvcState::Bound { "finish" } else { "create" };
         let class_uid = current_class.as_ref().unwrap_or(&request.class).uid();
-        attempts.begin_step(step, &(class_uid, current_node.as_ref()))?;
+        attempts.begin_step(step, &(&class_uid, current_node.as_ref()))?;
 
         let pv_owner = self.read_pv(&request.name).await?.map(|pv| driver.owner_of_pv(&pv));
         match decide_retry(pvc_state, pv_owner, !request.never_had_pv) {
@@ -67,10 +67,17 @@ impl PvcReconciler {
             }
         }
         // If only the PV is missing, CreateVolume is not repeated, because a driver that is not
-        // idempotent would create another volume.
+        // idempotent would create another volume. There are two exceptions. A replaced StorageClass
+        // may be the fix for a rejected PV. And if the PV of a deleted PVC may have existed, its
+        // volume may be deleted already, and another volume may have the same ID now.
+        let is_volume_usable = if pending_pvc.is_some() {
+            class_uid == request.class.uid()
+        } else {
+            request.was_pv_rejected
+        };
         let created_volume = request.created_volume.take();
         if let Some(volume) = created_volume
-            && pending_pvc.is_some()
+            && is_volume_usable
         {
             let volume = Arc::unwrap_or_clone(volume);
             return Box::pin(self.save_as_pv(&Arc::new(request), volume)).await;
