@@ -48,6 +48,7 @@ use crate::api::single_line::to_single_line;
 use crate::api::well_known_names::sanitize_name;
 use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
+use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 use crate::runtime::object_cache::{CacheLookup, ObjectCache};
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
@@ -227,13 +228,14 @@ impl AttachmentReconciler {
 
     /// Attaches a volume that is already attached, to get its current publish context.
     ///
-    /// Some drivers reject that call, so the old attach error is cleared even if the driver fails.
+    /// Some drivers reject that call, so a final error clears the old attach error too. After any
+    /// other error, the call is retried, because the publish context may have changed.
     async fn refresh_publish_context(
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         match self.attach(attachment).await {
-            Err(ReconcileError::Driver(..)) => {
+            Err(ReconcileError::Driver(code, _)) if !UNKNOWN_OUTCOME_CODES.contains(&code) => {
                 let id = ObjectId::from_object(attachment);
                 self.patch_status(&id, json!({"attachError": null})).await
             }

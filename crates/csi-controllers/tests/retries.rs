@@ -45,7 +45,7 @@ async fn retries_of_a_lost_attachment_stop_when_list_volumes_shows_the_volume_as
     for error in [Status::internal("already attached"), Status::deadline_exceeded("slow")] {
         let cluster = start_attacher([]).await;
         wait_for_attachment_status(&cluster, "attached").await;
-        cluster.driver.fail_next_calls(repeat_n(error, 100));
+        cluster.driver.fail_next_calls([error, Status::internal("already attached")]);
         cluster.driver.detach_without_call("data");
         wait_for_attachment_status(&cluster, "attachError").await;
         cluster.driver.attach_without_call("data", "id of node-1");
@@ -56,6 +56,20 @@ async fn retries_of_a_lost_attachment_stop_when_list_volumes_shows_the_volume_as
         wait_for_list_volumes_calls(&cluster).await;
         assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 3);
     }
+}
+
+#[tokio::test]
+async fn a_lost_attachment_keeps_its_error_while_the_new_publish_context_is_unknown() {
+    let cluster = start_attacher([]).await;
+    wait_for_attachment_status(&cluster, "attached").await;
+    cluster.driver.fail_next_calls([Status::deadline_exceeded("slow"), Status::aborted("busy")]);
+    cluster.driver.detach_without_call("data");
+    wait_for_attachment_status(&cluster, "attachError").await;
+    cluster.driver.attach_without_call("data", "id of node-1");
+    eventually("the status has the second error", || {
+        attachment(&cluster)["status"]["attachError"].to_string().contains("busy")
+    })
+    .await;
 }
 
 #[tokio::test]
