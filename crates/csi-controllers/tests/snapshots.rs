@@ -4,6 +4,7 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use crate::fake_api_server::InjectedFault;
 use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
 const CONTENTS: &str = "volumesnapshotcontents";
@@ -250,4 +251,19 @@ async fn a_snapshot_that_the_driver_has_lost_is_retried_only_after_an_edit_and_c
     delete_snapshot(&cluster);
     eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.call_count("CreateSnapshot"), 2);
+}
+
+#[tokio::test]
+async fn a_rejected_status_update_is_retried_without_another_create_snapshot() {
+    let mut cluster = start_snapshotter(|_| {}).await;
+    cluster.set_flags("--retry-interval-start=10ms");
+    cluster.driver.block_calls();
+    cluster.run_controllers();
+    eventually("the call has begun", || cluster.driver.call_count("CreateSnapshot") == 1).await;
+    let request = "PATCH volumesnapshotcontents";
+    let fault = InjectedFault { request, status: 403, times: 4, applies_request: false };
+    cluster.api.inject_fault(fault);
+    cluster.driver.unblock_calls();
+    eventually("the snapshot is ready", || is_ready(&cluster)).await;
+    assert_eq!(cluster.driver.call_count("CreateSnapshot"), 1);
 }

@@ -11,7 +11,7 @@
 //! A content with the mark keeps its finalizer. Its creation is finished first, because only the
 //! response contains the ID with which the snapshot can be deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::OnceLock;
 
 use csi_identity::ControllerCapability;
@@ -19,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::{DynamicObject, Patch};
+use parking_lot::Mutex;
 use serde_json::{Value, from_value, json};
 use tonic::Code;
 
@@ -46,6 +47,9 @@ pub(super) struct SnapshotReconciler {
     /// The kind and API version of the snapshot contents. It is set before their watch starts.
     kind: OnceLock<SnapshotKind>,
     unready_groups: UnreadyGroupCache,
+    /// The responses for new snapshots that could not be written to the status. The next attempt
+    /// repeats only the write, because a driver that is not idempotent would take another snapshot.
+    unsaved_responses: Mutex<HashMap<ObjectId, SnapshotResponse>>,
 }
 
 impl Reconciler for SnapshotReconciler {
@@ -105,7 +109,12 @@ impl Reconciler for SnapshotReconciler {
 
 impl SnapshotReconciler {
     pub(super) fn new(context: ControllerContext) -> Self {
-        Self { context, kind: OnceLock::new(), unready_groups: UnreadyGroupCache::default() }
+        Self {
+            context,
+            kind: OnceLock::new(),
+            unready_groups: UnreadyGroupCache::default(),
+            unsaved_responses: Mutex::default(),
+        }
     }
 
     /// Sets the kind and API version of the snapshot contents. Only the first call has an effect.
@@ -164,9 +173,13 @@ impl SnapshotReconciler {
         let id = &ObjectId::from_object(content);
         let is_creation = matches!(origin, SnapshotOrigin::New(_));
         attempts.begin_step(if is_creation { "create" } else { "check" }, &id.uid)?;
-        let response = match origin {
-            SnapshotOrigin::New(volumes) => self.create_or_poll(content, volumes).await?,
-            SnapshotOrigin::Existing(handle) => self.check_existing(content, handle).await?,
+        let unsaved_response = self.unsaved_responses.lock().remove(id);
+        let response = match (unsaved_response, origin) {
+            (Some(response), _) => response,
+            (None, SnapshotOrigin::New(volumes)) => self.create_or_poll(content, volumes).await?,
+            (None, SnapshotOrigin::Existing(handle)) => {
+                self.check_existing(content, handle).await?
+            }
         };
         if let Err(reason) = content.check_same_snapshot(&response) {
             self.remove_creation_mark(content).await?;
@@ -185,6 +198,8 @@ impl SnapshotReconciler {
             );
             let content_ref = id.object_reference::<SnapshotContent>(&self.kind());
             self.context.events.report_leak(content_ref, &message);
+        } else if write_result.is_err() && is_creation {
+            self.unsaved_responses.lock().insert(id.clone(), response.clone());
         }
         write_result?;
         if !response.snapshot.ready_to_use {
