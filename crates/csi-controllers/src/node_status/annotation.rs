@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use csi_identity::{Readiness, State};
+use csi_identity::{Readiness, RegistrationState};
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
@@ -44,7 +44,7 @@ pub struct Identity {
     /// The parts of the driver's storage that do not work, as reported by the latest Probe.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub faults: Option<String>,
-    /// The [`State`] of the driver's registration with the kubelet, or `None` if another process
+    /// The state of the driver's registration with the kubelet, or `None` if another process
     /// registers the driver.
     pub registration: Option<Condition>,
     /// The pod that wrote the annotation, as `namespace/name`.
@@ -74,7 +74,7 @@ impl Identity {
         self.readiness.state == NOT_READY_STATE
     }
 
-    pub(crate) fn has_registration_state(&self, state: State) -> bool {
+    pub(crate) fn has_registration_state(&self, state: RegistrationState) -> bool {
         self.registration.as_ref().is_some_and(|registration| registration.state == state.as_str())
     }
 

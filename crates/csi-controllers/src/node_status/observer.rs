@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use csi_identity::proto::csi::v1::PluginCapability;
 use csi_identity::proto::csi::v1::plugin_capability::{Type, service, volume_expansion};
-use csi_identity::{Backoff, CallError, Client, Monitor, Options, PluginName, State};
+use csi_identity::{Backoff, CallError, Client, Monitor, Options, PluginName, RegistrationState};
 use futures_util::future::OptionFuture;
 use grpc_socket::{Channel, ConnectOptions};
 use k8s_openapi::jiff::Timestamp;
@@ -56,7 +56,8 @@ pub(super) async fn observe_identity(
         let registration = registration_status.borrow_and_update().as_ref().map(|status| {
             // The reason is omitted during a normal registration, so that its steps do not each
             // cause a write.
-            let is_routine = status.state == State::WaitingForKubelet && !status.problem;
+            let is_routine =
+                status.state == RegistrationState::WaitingForKubelet && !status.problem;
             let reason = if is_routine { "" } else { &status.reason };
             Condition::new(
                 status.state.as_str(),

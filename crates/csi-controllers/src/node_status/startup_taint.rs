@@ -9,7 +9,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use csi_identity::{Monitor, Readiness, State};
+use csi_identity::{Monitor, Readiness, RegistrationState};
 use futures_util::StreamExt;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
@@ -128,7 +128,7 @@ impl StartupTaintRemover<'_> {
     fn ready_driver_name(&self) -> Option<String> {
         let status = self.monitor.registration().borrow().clone()?;
         let is_ready = *self.monitor.readiness().borrow() == Some(Readiness::Ready);
-        let is_registered = status.state == State::Registered && !status.problem;
+        let is_registered = status.state == RegistrationState::Registered && !status.problem;
         if is_ready && is_registered { status.driver } else { None }
     }
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use csi_identity::State;
+use csi_identity::RegistrationState;
 use tokio::time::Instant;
 
 use super::annotation::Identity;
@@ -87,7 +87,7 @@ impl WriteSchedule {
             (StoredAnnotation::NoObject, _) => None,
             // Only the process that owns the registration socket publishes the state of the node.
             (StoredAnnotation::FromOtherProcess { .. }, _)
-                if wanted.has_registration_state(State::Blocked) =>
+                if wanted.has_registration_state(RegistrationState::Blocked) =>
             {
                 None
             }

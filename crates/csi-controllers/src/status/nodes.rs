@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use csi_identity::State;
+use csi_identity::RegistrationState;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -277,7 +277,7 @@ impl CsiNodeEntry {
             return StateWithReason::new(NotReady, &identity.readiness.reason);
         }
         if let Some(registration) = &identity.registration {
-            if !identity.has_registration_state(State::Registered) {
+            if !identity.has_registration_state(RegistrationState::Registered) {
                 let colon = if registration.reason.is_empty() { "" } else { ": " };
                 let reason = format!("{}{colon}{}", registration.state, registration.reason);
                 return StateWithReason::new(NotRegistered, reason);
@@ -315,13 +315,13 @@ impl StateWithReason {
 /// Returns whether a published identity shows a real failure, and not only a driver that is still
 /// starting.
 fn reports_failure(identity: &Identity) -> bool {
-    if identity.has_registration_state(State::Refused)
-        || identity.has_registration_state(State::Blocked)
+    if identity.has_registration_state(RegistrationState::Refused)
+        || identity.has_registration_state(RegistrationState::Blocked)
     {
         return true;
     }
     if let Some(registration) = &identity.registration
-        && identity.has_registration_state(State::Registered)
+        && identity.has_registration_state(RegistrationState::Registered)
     {
         let has_registrar_error = !registration.reason.is_empty();
         let became_unready_after_registration =
