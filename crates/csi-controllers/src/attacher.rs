@@ -55,7 +55,7 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::{csi_conversion, secrets};
 
-/// Starts all parts of the attacher. They run as long as `watches` runs.
+/// Starts the attacher's work queues and background tasks. They run as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let checks_list_volumes = list_volumes_check::is_supported_by(&context.driver);
     let reconciler = Arc::new(AttachmentReconciler {
@@ -88,8 +88,11 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 enum AttachmentStep {
     Nothing,
     Attach,
-    /// Call ControllerPublishVolume once more to get the publish context, which may have changed.
-    /// This is needed when ListVolumes shows that a failed reattach has worked after all.
+    /// Call ControllerPublishVolume for a volume that is already attached, to get its current
+    /// publish context.
+    ///
+    /// This is needed if the VolumeAttachment has an attach error, but ListVolumes shows that the
+    /// volume is attached.
     RefreshPublishContext,
     Detach,
 }
@@ -97,6 +100,7 @@ enum AttachmentStep {
 /// Decides the next action for a VolumeAttachment.
 ///
 /// `mismatch` says how the VolumeAttachment differed from the driver's last ListVolumes response.
+/// It is None if no difference was found.
 fn next_step(
     attachment: &VolumeAttachment,
     driver: &DriverInfo,
@@ -146,9 +150,11 @@ fn attacher_finalizer(driver: &DriverInfo) -> String {
 /// The reconciler that attaches and detaches the volume of each VolumeAttachment.
 struct AttachmentReconciler {
     context: ControllerContext,
-    /// The VolumeAttachments that disagreed with ListVolumes at the last comparison.
+    /// The VolumeAttachments whose status differed from the driver's latest ListVolumes response,
+    /// each with the kind of difference.
     mismatches: Mutex<HashMap<ObjectId, AttachmentMismatch>>,
-    /// The VolumeAttachments from the watch that need work, which save a read in the first attempt.
+    /// A cache of the VolumeAttachments that wait for an attach or detach. A watch fills the cache,
+    /// so that the first attempt does not have to read the object from the API server.
     cache: Mutex<ObjectCache<VolumeAttachment>>,
     node_ids: NodeIdCache,
     disks: PvDiskIndex,
@@ -192,8 +198,8 @@ impl Reconciler for AttachmentReconciler {
         Ok(())
     }
 
-    /// Writes the error into the status of the VolumeAttachment, from where Kubernetes copies it to
-    /// the events of the pod.
+    /// Writes an attach or detach error into the status of the VolumeAttachment. Kubernetes copies
+    /// the error from there into the events of the pod.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let ControllerContext { config, events, .. } = &self.context;
         let error_code = match error.grpc_code() {
@@ -220,16 +226,19 @@ impl Reconciler for AttachmentReconciler {
 }
 
 impl AttachmentReconciler {
-    /// Decides the next action for a VolumeAttachment, using the last comparison with ListVolumes.
+    /// Decides whether to attach or detach the volume of a VolumeAttachment, or to do nothing. The
+    /// decision takes the driver's latest ListVolumes response into account.
     fn next_step(&self, attachment: &VolumeAttachment) -> AttachmentStep {
         let mismatch = self.mismatches.lock().get(&ObjectId::from_object(attachment)).copied();
         next_step(attachment, &self.context.driver, mismatch)
     }
 
-    /// Attaches a volume that is already attached, to get its current publish context.
+    /// Calls ControllerPublishVolume again for a volume that is already attached, and writes the
+    /// returned publish context into the VolumeAttachment.
     ///
-    /// Some drivers reject that call, so a final error clears the old attach error too. After any
-    /// other error, the call is retried, because the publish context may have changed.
+    /// Some drivers reject a second call. If the driver clearly rejects the call, this function
+    /// only clears the VolumeAttachment's old attach error. After any other error, such as a
+    /// timeout, the call is retried, because the publish context may have changed.
     async fn refresh_publish_context(
         &self,
         attachment: &VolumeAttachment,
@@ -245,7 +254,8 @@ impl AttachmentReconciler {
 
     /// Attaches the volume of a VolumeAttachment, and returns the object with its new status.
     ///
-    /// If the driver does not attach volumes, only the status is written.
+    /// If the driver does not support ControllerPublishVolume, this function only sets
+    /// `status.attached` to true.
     async fn attach(
         &self,
         attachment: &VolumeAttachment,
@@ -276,7 +286,8 @@ impl AttachmentReconciler {
         Ok(updated)
     }
 
-    /// Builds the ControllerPublishVolume request for a PV. This reads the node ID and the Secret.
+    /// Builds the ControllerPublishVolume request that attaches a PV's volume to a node. The node's
+    /// CSI node ID and the PV's Secret are read from the API server.
     async fn build_publish_request(
         &self,
         pv: &PersistentVolume,
@@ -304,8 +315,8 @@ impl AttachmentReconciler {
         })
     }
 
-    /// Adds the finalizer to a VolumeAttachment, and records the disk and the node ID in its
-    /// annotations.
+    /// Adds the attacher's finalizer to a VolumeAttachment, and writes the volume handle, the name
+    /// of the Secret and the CSI node ID into its annotations. A later detach needs these values.
     async fn protect_attachment(
         &self,
         attachment: &VolumeAttachment,
@@ -330,10 +341,11 @@ impl AttachmentReconciler {
         result.map(drop).map_err(ReconcileError::from_write_error)
     }
 
-    /// Reads the PV of a VolumeAttachment. For an inline volume, returns a PV without a name.
+    /// Reads the PV of a VolumeAttachment. If the VolumeAttachment has an `inlineVolumeSpec`
+    /// instead of a PV, returns an unnamed PV with that spec.
     ///
-    /// If `adds_finalizer` is true, the PV also gets our finalizer. The response to that patch
-    /// contains the PV, which saves a read.
+    /// If `adds_finalizer` is true, the PV also gets the attacher's finalizer. The response to that
+    /// patch contains the PV, so no separate read is needed.
     async fn source_pv(
         &self,
         attachment: &VolumeAttachment,
@@ -397,7 +409,8 @@ impl AttachmentReconciler {
     }
 }
 
-/// Checks that a PV is not being deleted, and still has the disk that the VolumeAttachment is for.
+/// Checks that a PV can be attached: the PV is not being deleted, and it still refers to the same
+/// disk as when the VolumeAttachment was created.
 fn check_pv_is_attachable(
     attachment: &VolumeAttachment,
     pv: &PersistentVolume,

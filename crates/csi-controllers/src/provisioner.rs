@@ -38,7 +38,8 @@ use crate::runtime::context::ControllerContext;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::topology::NodeLocationCache;
 
-/// The provisioner's private directory inside `--state-dir`. Nothing else may write there.
+/// The name of the subdirectory of `--state-dir` in which the provisioner saves its CreateVolume
+/// requests until their outcome is known. Nothing else may write there.
 #[doc(hidden)]
 pub const PROVISIONER_STATE_DIR: &str = "unfinished-volumes";
 
@@ -50,8 +51,8 @@ pub(crate) struct Provisioner {
 }
 
 impl Provisioner {
-    /// Creates the provisioner's state, and loads the unfinished CreateVolume calls from the state
-    /// directory if there is one.
+    /// Creates the provisioner's state. If `--state-dir` is set, loads from there the CreateVolume
+    /// requests whose outcome an earlier process never learned.
     pub(crate) fn open(config: &ResolvedConfig, capacity_client: Client) -> io::Result<Self> {
         let directory = if config.runs_controller(Controller::Provisioner) {
             config.state_dir.as_ref().map(|state_dir| state_dir.join(PROVISIONER_STATE_DIR))
@@ -68,15 +69,18 @@ impl Provisioner {
         self.unfinished.on_handover();
     }
 
-    /// Returns whether a PVC was deleted while its CreateVolume call was unfinished.
+    /// Returns whether any PVC was deleted before the outcome of its CreateVolume call was known.
     ///
-    /// The volume of such a PVC is orphaned, because no other replica knows about the call.
+    /// The volume of that PVC may exist without a PV, and only this replica knows about the volume.
     pub(crate) fn has_orphaned_volumes(&self) -> bool {
         !self.unfinished.deleted_pvc_ids().is_empty()
     }
 
-    /// Starts to create PVs for the [orphaned volumes](Self::has_orphaned_volumes), so that the
-    /// leader deletes the volumes. This work does not need the Lease.
+    /// Starts to clean up the [volumes](Self::has_orphaned_volumes) whose PVC was deleted before
+    /// the outcome of CreateVolume was known.
+    ///
+    /// Each volume gets a PV. Kubernetes releases that PV, and the leader then deletes the volume.
+    /// This replica does not have to be the leader.
     pub(crate) fn finish_orphaned_volumes(
         &self,
         context: &ControllerContext,
@@ -87,7 +91,8 @@ impl Provisioner {
         pvcs::finish_orphans(context, watches, &self.unfinished, protection);
     }
 
-    /// Starts all parts of the provisioner. They run as long as `watches` runs.
+    /// Starts the provisioner's work queues and background tasks. They run as long as `watches`
+    /// runs.
     pub(crate) fn start(&self, context: &ControllerContext, watches: &mut SharedWatches) {
         let classes = StorageClassCache::watch(context, watches);
         let locations = Arc::<NodeLocationCache>::default();

@@ -15,7 +15,8 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     modification::start(&with_call_timeout(context, context.config.modify_timeout), watches);
 }
 
-/// Returns a copy of a context whose calls to the driver have the given timeout, if there is one.
+/// Returns a copy of `context` in which calls to the driver use `timeout`. If `timeout` is None,
+/// the copy keeps the existing timeout.
 fn with_call_timeout(context: &ControllerContext, timeout: Option<Duration>) -> ControllerContext {
     let driver_client = match timeout {
         Some(timeout) => context.driver_client.with_timeout(timeout),

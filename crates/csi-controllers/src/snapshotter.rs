@@ -39,11 +39,12 @@ use crate::runtime::shared_watches::SharedWatches;
 
 /// How often the snapshotter checks whether the cluster has the snapshot CRDs.
 const CRD_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The largest random delay per node that is added to the check for the snapshot CRDs, so that a
-/// large cluster does not send more requests.
+/// The extra delay between two checks for the snapshot CRDs, for each node in the cluster. Each
+/// node waits a random part of the total, so that the cluster's rate of requests does not grow with
+/// its size.
 const CRD_POLL_DELAY_PER_NODE: Duration = Duration::from_secs(1);
 
-/// Starts to manage snapshots and group snapshots. The work continues as long as `watches` runs.
+/// Starts to manage snapshots and group snapshots. The snapshotter runs as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let ControllerContext { driver, config, .. } = context;
     let has_snapshots = driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
@@ -128,7 +129,8 @@ fn manage_contents(
     });
 }
 
-/// Waits until snapshot contents can be listed in one of `api_versions`, and returns that version.
+/// Waits until the API server serves VolumeSnapshotContents or VolumeGroupSnapshotContents in one
+/// of `api_versions`, and returns that version.
 async fn wait_for_crds(
     context: &ControllerContext,
     api_versions: &[SnapshotKind],

@@ -36,7 +36,7 @@ const HTTP2: &[&str] = &["h2", "http/1.1"];
 /// The time within which the client must detect that a response or a connection has stalled.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
 
-/// A request that the [`TlsServer`] has received.
+/// A request that the fake HTTPS API server has received.
 #[derive(Clone)]
 struct RecordedRequest {
     /// The serial number of the TCP connection on which the request arrived.
@@ -52,7 +52,7 @@ struct RecordedRequest {
 /// An HTTPS server that imitates a misbehaving API server, and records all requests.
 ///
 /// Its watches send no events, its list of Nodes stalls, and its list of Secrets never ends. It
-/// refuses the token `old` with 401.
+/// returns 401 for the bearer token `old`.
 struct TlsServer {
     url: String,
     /// The temporary directory for the kubeconfig and the credential files of the test.
@@ -129,7 +129,8 @@ impl TlsServer {
     }
 
     /// Returns a kubeconfig `user` entry whose exec plugin prints an ExecCredential with this
-    /// status. The new status also applies to entries that were returned earlier.
+    /// status. All these entries print the same file, so calling this function again also changes
+    /// the output of earlier entries.
     fn exec_plugin_user(&self, status: Value) -> Value {
         self.write("answer", json!({"status": status}).to_string());
         let script = format!("cd {}; echo >> logins; cat answer", self.directory.path().display());
@@ -146,8 +147,8 @@ impl TlsServer {
     }
 }
 
-/// Serves one connection of a [`TlsServer`], and records its requests in `requests`. After `freeze`
-/// is notified, the connection stays open but gets no more responses.
+/// Serves one connection of the fake HTTPS API server, and records its requests in `requests`.
+/// After `freeze` is notified, the connection stays open but gets no more responses.
 async fn serve_connection(
     tcp: TcpStream,
     connection: usize,
@@ -179,7 +180,8 @@ async fn serve_connection(
     }
 }
 
-/// Returns the response of the [`TlsServer`], which depends on the request's token and URI.
+/// Returns the response of the fake HTTPS API server to a request. Depending on the request's token
+/// and URI, the response succeeds, fails, stalls or never ends.
 fn response_for(request: &RecordedRequest) -> Response<Body> {
     let stalling_after = |first_chunk| {
         let chunks = stream::iter([Ok::<_, Infallible>(first_chunk)]).chain(stream::pending());
@@ -268,7 +270,7 @@ fn cluster_trusting(name: &str) -> Value {
     json!({"certificate-authority": fixture_path(&format!("{name}.crt"))})
 }
 
-/// Sends `GET /version` to the server, and returns the error message if the request fails.
+/// Sends `GET /version` to the API server, and returns the error message if the request fails.
 async fn request_version(client: &Client) -> Result<(), String> {
     let request = Request::get("/version").body(Vec::new()).unwrap();
     client.request_text(request).await.map(drop).map_err(|error| error.to_string())

@@ -11,7 +11,8 @@ use crate::fake_api_server::InjectedFault;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
-/// Returns a fault that makes all requests of one kind fail with this HTTP status.
+/// Returns a fault for the fake API server that makes every matching request fail with the HTTP
+/// code `status`. `request` is a verb and a resource, such as `GET persistentvolumes`.
 fn permanent_fault(request: &'static str, status: u16) -> InjectedFault {
     InjectedFault { request, status, times: usize::MAX, applies_request: false }
 }

@@ -15,9 +15,11 @@ use crate::{
     AgentHttpEndpoint, TEST_TIMEOUT, TestCluster, eventually, expansion, fake_driver, snapshots,
 };
 
-/// Starts the controllers with `--gate-on-readiness` while the driver reports that it is broken.
+/// Makes the fake driver report that it is not ready, and starts the controllers with the flag
+/// `--gate-on-readiness`, which makes them wait for a ready driver.
 ///
-/// The backoff is longer than the test, so only the driver's recovery can cause a retry in time.
+/// The retry backoff is set to five minutes. So if the test sees a retry, the cause must be that
+/// the driver has become ready.
 fn run_controllers_with_unready_driver(cluster: &mut TestCluster) {
     cluster.set_flags("--gate-on-readiness --probe-interval=20ms --retry-interval-start=5m");
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
@@ -82,12 +84,12 @@ async fn read_driver_status(cluster: &TestCluster) -> status::Driver {
     status::read(client, None, TEST_TIMEOUT).await.unwrap().drivers.remove(0)
 }
 
-/// The namespaces of the failing PVCs. An outage is reported only if at least three objects from
-/// several namespaces fail.
+/// The namespaces in which the tests create failing PVCs. The controllers report a storage outage
+/// only if calls fail for at least three objects from several namespaces.
 const NAMESPACES: [&str; 3] = ["shop", "blog", "wiki"];
 
-/// Returns a cluster for one controller, in which the driver fails all calls with `error`. The
-/// controller is not started yet.
+/// Returns a test cluster that is configured to run only `controller`, and whose fake driver fails
+/// its calls with `error`. The controller is not started yet.
 async fn start_with_failing_driver(controller: Controller, error: Status) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(controller).await;
     cluster.set_flags("--retry-interval-max=1s");
@@ -106,8 +108,8 @@ fn create_pvc_in_namespace(cluster: &TestCluster, namespace: &str) {
     cluster.api.put("persistentvolumeclaims", pvc);
 }
 
-/// Runs a provisioner and an agent, with one PVC in each namespace. Every CreateVolume call fails
-/// with `error`.
+/// Starts a provisioner whose CreateVolume calls all fail with `error`, with one PVC in each of
+/// `namespaces`. Returns the test cluster and the HTTP endpoint that serves the metrics.
 async fn start_with_failing_pvcs(
     error: Status,
     namespaces: &[&str],
@@ -120,8 +122,9 @@ async fn start_with_failing_pvcs(
     (cluster, agent)
 }
 
-/// An outage ends when a call succeeds, or when the StorageClass or a PVC is deleted. The clusters
-/// of all cases run concurrently, because an outage is reported only after 20 s.
+/// The report of a storage outage ends when a CreateVolume call succeeds, or when the StorageClass
+/// or one of the PVCs is deleted. Each scenario has its own test cluster. They all run
+/// concurrently, because an outage is reported only after 20 s.
 #[tokio::test]
 async fn failing_pvcs_in_three_namespaces_are_reported_as_an_outage_until_the_failures_end() {
     type EndOutage = fn(&TestCluster);

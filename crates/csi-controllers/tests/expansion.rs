@@ -132,7 +132,8 @@ async fn a_second_expansion_starts_from_the_size_that_the_first_expansion_reache
     assert_eq!(pv["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION], "2Gi");
 }
 
-/// The fake driver has 100 GiB of free space, which is not enough for both expansions.
+/// The fake driver has 100 GiB of free space. The two PVCs grow by 60 GiB and 50 GiB, so only one
+/// of them fits.
 #[tokio::test]
 async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_space() {
     let cluster = start_resizer("61Gi").await;

@@ -31,7 +31,8 @@ pub(crate) struct FakeApiServer {
     changed: watch::Sender<()>,
 }
 
-/// The objects of a [`FakeApiServer`], its injected faults, and the requests that it has received.
+/// The state of the fake API server: its stored objects, the errors that a test has told it to
+/// return, and the requests that it has received.
 #[derive(Default)]
 struct ApiServerState {
     /// The stored objects, by their resource's plural name, their namespace and their name.
@@ -43,10 +44,12 @@ struct ApiServerState {
     /// A counter that is incremented to end all open watches.
     watch_epoch: u64,
     faults: Vec<InjectedFault>,
-    /// The resource whose watches send no changes after `stalled_at_version`.
+    /// The plural name of the resource whose watches are paused, if any. These watches send no
+    /// changes that are newer than the resource version `stalled_at_version`.
     stalled_resource: Option<&'static str>,
     stalled_at_version: usize,
-    /// The request that never gets a response, as with an admission webhook that hangs.
+    /// The verb and resource of the requests that never get a response, such as
+    /// `POST persistentvolumes`. This simulates an admission webhook that hangs.
     hanging_request: Option<&'static str>,
     /// Whether each patch also changes an annotation of the object, as a mutating webhook can.
     annotates_each_patch: bool,
@@ -69,18 +72,20 @@ struct LoggedWrite {
     object: Value,
 }
 
-/// The API request at which a test simulates a crash of the controllers. That request and all later
-/// requests fail. Watches and requests for events are not affected.
+/// The setting with which a test simulates a crash of the controllers: the fake API server fails
+/// the Nth request and all later requests. Watches and requests for events still work.
 #[derive(Clone, Copy)]
 pub(crate) struct CrashPoint {
-    /// The number of requests that are left until the crash, including the request that crashes.
+    /// The number of further API requests until the simulated crash of the controllers. 1 means
+    /// that the next request is the first to fail, and 0 means that the crash has happened.
     pub(crate) remaining_requests: usize,
-    /// Whether the server still applies the request that crashes, so that only its response is
-    /// lost.
+    /// Whether the fake API server still carries out the request at which the simulated crash
+    /// happens, so that only the response is lost.
     pub(crate) applies_last_request: bool,
 }
 
-/// An HTTP error that the fake API server returns for the next requests of one kind.
+/// An HTTP error that the fake API server returns for the next requests with a given verb and
+/// resource.
 pub(crate) struct InjectedFault {
     /// The verb and resource of the requests that fail, such as `POST persistentvolumes`.
     pub(crate) request: &'static str,
@@ -92,7 +97,8 @@ pub(crate) struct InjectedFault {
     pub(crate) applies_request: bool,
 }
 
-/// The error with which one request fails, because of an [`InjectedFault`] or a [`CrashPoint`].
+/// The HTTP error that the fake API server returns for one request, because a test has injected an
+/// error or simulates a crash.
 #[derive(Clone, Copy)]
 struct RequestFault {
     status: u16,
@@ -100,7 +106,7 @@ struct RequestFault {
     applies_request: bool,
 }
 
-/// The next step of an open watch.
+/// The next action of the fake API server for an open watch: send an event, wait, or end the watch.
 enum WatchStep {
     /// The watch sends this event.
     Send(Value),
@@ -112,9 +118,11 @@ enum WatchStep {
 
 /// The parts of a request's URL path that identify a resource or an object.
 struct RequestPath<'a> {
-    /// The API group, such as `storage.k8s.io`. It has no meaning for the core API.
+    /// The API group in the request's path, such as `storage.k8s.io`. The value is meaningless for
+    /// paths of the core API, which have no group.
     group: &'a str,
-    /// The API group and version, such as `storage.k8s.io/v1`. It has no meaning for the core API.
+    /// The API group and version in the request's path, such as `storage.k8s.io/v1`. The value is
+    /// meaningless for paths of the core API, which have no group.
     group_version: String,
     namespace: Option<&'a str>,
     plural: &'a str,
@@ -140,7 +148,8 @@ impl FakeApiServer {
         self.lock().faults.push(fault);
     }
 
-    /// Makes all further requests of one kind fail with 403, as if an RBAC permission were missing.
+    /// Makes all further requests with a given verb and resource, such as `GET secrets`, fail with
+    /// 403, as if an RBAC permission were missing.
     pub(crate) fn forbid(&self, request: &'static str) {
         self.inject_fault(InjectedFault {
             request,
@@ -156,13 +165,15 @@ impl FakeApiServer {
         self.lock().missing_apis.push(name);
     }
 
-    /// Makes the watches of one resource stop sending changes. `None` lets the watches continue.
+    /// Pauses all watches of one resource, so that they stay open but send no changes. `None`
+    /// resumes the paused watches.
     pub(crate) fn stall_watches(&self, plural: Option<&'static str>) {
         self.lock().stalled_resource = plural;
         self.changed.send_replace(());
     }
 
-    /// Lets the stalled watches send their changes up to this resource version.
+    /// Lets the watches that [`Self::stall_watches`] has paused send their changes up to the given
+    /// resource version. Later changes are still held back.
     pub(crate) fn send_stalled_changes_until(&self, version: usize) {
         self.lock().stalled_at_version = version;
         self.changed.send_replace(());
@@ -192,7 +203,8 @@ impl FakeApiServer {
         self.end_watches(false);
     }
 
-    /// Removes all injected faults, and brings back the removed APIs.
+    /// Makes the fake API server stop returning the errors that the test has injected, and serve
+    /// all APIs again.
     pub(crate) fn clear_faults(&self) {
         let mut state = self.lock();
         state.faults.clear();
@@ -213,13 +225,14 @@ impl FakeApiServer {
         );
     }
 
-    /// Sets or clears the request from which the server fails all requests, to simulate a crash of
-    /// the controllers. Watches and requests for events still work.
+    /// Simulates a crash of the controllers: after a given number of requests, the fake API server
+    /// fails all further requests, except for watches and events. `None` ends the simulation.
     pub(crate) fn set_crash_point(&self, crash_point: Option<CrashPoint>) {
         self.lock().crash_point = crash_point;
     }
 
-    /// Returns whether the controllers have reached the crash point.
+    /// Returns whether the simulated crash of the controllers has happened, so that the fake API
+    /// server now fails their requests.
     pub(crate) fn has_crashed(&self) -> bool {
         self.lock().crash_point.is_some_and(|crash_point| crash_point.remaining_requests == 0)
     }
@@ -339,8 +352,11 @@ impl FakeApiServer {
         Body::from_stream(initial_lines.chain(later_lines)).into_response()
     }
 
-    /// Returns what a watch does next, and advances `version` past the writes that the watch has
-    /// handled. `epoch` is the value that `watch_epoch` had when the watch started.
+    /// Decides whether an open watch sends an event, waits or ends. `version` is the resource
+    /// version that the watch has reached, and is advanced by this function.
+    ///
+    /// `epoch` is the value that the counter `watch_epoch` had when the watch started. The watch
+    /// ends if the counter has changed since.
     fn next_watch_step(
         &self,
         plural: &str,
@@ -371,7 +387,9 @@ impl FakeApiServer {
 }
 
 impl ApiServerState {
-    /// Returns the first injected fault that applies to a request, and counts the fault as used.
+    /// Returns the error that the test has injected for a request, such as
+    /// `POST persistentvolumes`, if there is one. Reduces the number of times that this error is
+    /// still returned.
     fn take_injected_fault(&mut self, request: &str) -> Option<RequestFault> {
         let fault =
             self.faults.iter_mut().find(|fault| fault.request == request && fault.times > 0)?;
@@ -379,7 +397,8 @@ impl ApiServerState {
         Some(RequestFault { status: fault.status, applies_request: fault.applies_request })
     }
 
-    /// Counts a request toward the crash point. Returns a fault if the crash point is reached.
+    /// Counts down the requests until the simulated crash of the controllers. Returns the error for
+    /// the current request if the crash happens now or has already happened, and otherwise None.
     fn count_toward_crash(&mut self) -> Option<RequestFault> {
         let crash_point = self.crash_point.as_mut()?;
         if crash_point.remaining_requests == 0 {
@@ -429,7 +448,8 @@ impl<'a> RequestPath<'a> {
     }
 }
 
-/// Never lets a request proceed if the test has made that request hang.
+/// Middleware that blocks a request forever if the test has chosen its verb and resource with
+/// [`FakeApiServer::hang_request`]. Other requests pass unchanged.
 async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request) -> Request {
     let last_segment = request.uri().path().rsplit('/').next().unwrap();
     let name = format!("{} {last_segment}", request.method());
@@ -461,8 +481,9 @@ fn api_groups_response(server: &FakeApiServer) -> Response {
     json!({"groups": groups}).to_string().into_response()
 }
 
-/// Returns the discovery response that lists the optional storage resources, except the resources
-/// that the test has removed. The response is the same for every API version.
+/// Returns the discovery response that lists the storage resources which not every cluster has,
+/// such as `csistoragecapacities`. Resources that the test has removed are left out. The response
+/// is the same for every API version.
 fn api_resources_response(server: &FakeApiServer) -> Response {
     let missing_apis = server.lock().missing_apis.clone();
     let plurals = [
@@ -603,8 +624,8 @@ fn meets_preconditions(stored: &Value, change: &Value) -> bool {
     })
 }
 
-/// Returns an object with a JSON merge patch applied, and with the annotation of the simulated
-/// mutating webhook if the test has turned that webhook on.
+/// Applies a JSON merge patch to an object, and returns the result. If the test simulates a
+/// mutating webhook, this function also changes an annotation of the object.
 fn patched(server: &FakeApiServer, mut object: Value, patch: &Value) -> Value {
     apply_merge_patch(&mut object, patch);
     if server.lock().annotates_each_patch {

@@ -18,7 +18,8 @@ use tokio::sync::{oneshot, watch};
 use tonic::{Request, Response, Status};
 
 pub(crate) const DRIVER_NAME: &str = "disk.acme.io";
-/// The driver name that makes the fake driver omit the capability LIST_SNAPSHOTS.
+/// A special driver name. A fake driver that is started with this name does not declare the
+/// capability LIST_SNAPSHOTS.
 pub(crate) const DRIVER_WITHOUT_LIST_SNAPSHOTS: &str = "simple.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
@@ -32,8 +33,8 @@ pub(crate) struct FakeDriver {
     are_calls_allowed: watch::Sender<bool>,
 }
 
-/// The volumes and snapshots of a [`FakeDriver`], its injected errors, and the calls that it has
-/// received.
+/// The state of the fake driver: its volumes and snapshots, the errors that a test has told it to
+/// return, and the calls that it has received.
 #[derive(Default)]
 struct FakeDriverState {
     /// The size of each volume in bytes, by volume ID.
@@ -48,17 +49,19 @@ struct FakeDriverState {
     snapshots: BTreeMap<String, Snapshot>,
     /// The method names of the received calls, such as `CreateVolume`.
     calls: Vec<&'static str>,
-    /// The secrets of the latest successful call that records its secrets.
+    /// The `secrets` field of the latest successful CSI call. Only the calls that create, attach,
+    /// detach or modify a volume, or get or delete a group snapshot, update this field.
     last_secrets: HashMap<String, String>,
     /// The errors that the next calls return, one error for each call.
     errors: VecDeque<Status>,
     /// The largest size in bytes that ControllerExpandVolume returns. A larger request still
     /// succeeds, but with this size.
     size_limit: Option<i64>,
-    /// Whether the next ListVolumes call starts a list in which every page has a `next_token`.
+    /// Whether the next ListVolumes call starts a list that never ends, because every page has a
+    /// `next_token`.
     has_endless_list: bool,
-    /// The latest received values of `grpc-timeout`, `max_entries` and `snapshot_ids`, by these
-    /// names.
+    /// The values that the fake driver last received for the header `grpc-timeout`, and for the
+    /// request fields `max_entries` and `snapshot_ids`. The key is the name of the header or field.
     last_request_values: HashMap<&'static str, String>,
 }
 
@@ -108,13 +111,14 @@ impl FakeDriver {
 
     /// Makes the next calls fail, each with the next of these errors.
     ///
-    /// DeleteVolume fails only with an error whose message is `cannot delete`, and
-    /// ControllerUnpublishVolume only with `cannot detach`.
+    /// DeleteVolume ignores the next error unless its message is `cannot delete`.
+    /// ControllerUnpublishVolume ignores the next error unless its message is `cannot detach`.
     pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
     }
 
-    /// Discards the injected errors that no call has returned yet.
+    /// Makes the fake driver's calls succeed again, by discarding the errors that the test has
+    /// queued.
     pub(crate) fn stop_failing(&self) {
         self.lock().errors.clear();
     }
@@ -177,8 +181,8 @@ impl FakeDriver {
         self.lock().snapshots.keys().cloned().collect()
     }
 
-    /// Adds a snapshot with the ID `id of NAME` to the driver's storage, without any Kubernetes
-    /// object.
+    /// Adds a ready snapshot to the fake driver's storage, without any Kubernetes object. The
+    /// snapshot's ID is the text `id of ` followed by `name`.
     pub(crate) fn add_snapshot(&self, name: &str) {
         let snapshot = Snapshot {
             snapshot_id: format!("id of {name}"),
@@ -196,8 +200,8 @@ impl FakeDriver {
         self.lock().calls.iter().filter(|received| **received == method).count()
     }
 
-    /// Returns the latest value that a request had for `grpc-timeout`, `max_entries` or
-    /// `snapshot_ids`.
+    /// Returns the value that the fake driver last received for `field`, which is the header
+    /// `grpc-timeout`, or the request field `max_entries` or `snapshot_ids`.
     pub(crate) fn last_request_value(&self, field: &str) -> String {
         self.lock().last_request_values.get(field).cloned().unwrap_or_default()
     }
@@ -207,8 +211,8 @@ impl FakeDriver {
         self.lock().snapshots.get_mut(snapshot).unwrap().group_snapshot_id = "group".to_owned();
     }
 
-    /// Records a call, and waits while calls are blocked. Then returns the next injected error, or
-    /// the request if no error is left.
+    /// Records a CSI call, and waits while the test has blocked the driver's calls. Then returns
+    /// the next error that the test has queued, or the request's message if no error is queued.
     async fn begin_call<T>(&self, method: &'static str, request: Request<T>) -> Result<T, Status> {
         let timeout = request.metadata().get("grpc-timeout").unwrap().to_str().unwrap();
         self.lock().last_request_values.insert("grpc-timeout", timeout.to_owned());
@@ -324,7 +328,8 @@ impl Controller for FakeDriver {
         Ok(Response::new(ControllerModifyVolumeResponse {}))
     }
 
-    /// Creates the snapshot even if an injected error is returned, to simulate a lost response.
+    /// Creates the snapshot, and then returns an error if the test has queued one. An error
+    /// therefore simulates a lost response.
     async fn create_snapshot(
         &self,
         request: Request<CreateSnapshotRequest>,
@@ -383,8 +388,8 @@ impl Controller for FakeDriver {
         Ok(Response::new(response))
     }
 
-    /// Returns the free part of 100 GiB. For a StorageClass with the parameter `refusal`, returns
-    /// no capacity and gives that parameter as the reason.
+    /// Returns 100 GiB minus the size of all volumes. If the StorageClass has the parameter
+    /// `refusal`, returns a capacity of 0 instead, with the value of that parameter as the reason.
     async fn get_capacity(
         &self,
         request: Request<GetCapacityRequest>,
@@ -422,7 +427,8 @@ impl GroupController for FakeDriver {
         Ok(Response::new(GroupControllerGetCapabilitiesResponse { capabilities }))
     }
 
-    /// Creates the snapshots even if an injected error is returned, to simulate a lost response.
+    /// Creates a snapshot of each volume, and then returns an error if the test has queued one. An
+    /// error therefore simulates a lost response.
     async fn create_volume_group_snapshot(
         &self,
         request: Request<CreateVolumeGroupSnapshotRequest>,

@@ -1,5 +1,5 @@
-//! Tests that the provisioner never deletes a volume for which an operator has written a PV, or
-//! which may have been used without the provisioner's knowledge.
+//! Tests that the provisioner never deletes a volume for which an administrator has written a PV,
+//! or which may have been used without the provisioner's knowledge.
 
 use csi_controllers::Controller;
 use serde_json::json;
@@ -27,8 +27,8 @@ fn provisioned_pv_name(cluster: &TestCluster) -> String {
     format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap())
 }
 
-/// Creates the PV `by-hand` as an operator would. The PV refers to the volume that is provisioned
-/// for the PVC `data`, and is reserved for the PVC `pvc_name`.
+/// Creates a handwritten PV named `by-hand`, as an administrator would. The PV has the volume
+/// handle that the driver gives to the PVC `data`, and its `claimRef` names the PVC `pvc_name`.
 pub(crate) fn import_volume(cluster: &TestCluster, pvc_name: &str, reclaim_policy: &str) {
     let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let handle = format!("vol-{}", provisioned_pv_name(cluster));

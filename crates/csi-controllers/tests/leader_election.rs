@@ -15,7 +15,7 @@ use crate::{TEST_TIMEOUT, TestCluster, eventually, shared_volumes};
 
 /// The flag that makes the replicas renew the Lease, or try to acquire it, every 50 ms.
 const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=50ms";
-/// The flags that make a leader with an unready driver hand over its Lease within seconds.
+/// The flags that make a leader whose driver is not ready hand over its Lease within seconds.
 const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=20ms \
     --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
@@ -35,8 +35,8 @@ async fn start_two_replicas(flags: &str) -> [TestCluster; 2] {
     [first, second]
 }
 
-/// Starts the controllers of `replica`, and waits until the Lease exists in the API server of
-/// `cluster`.
+/// Starts the controllers of `replica`, and waits until the leader election Lease exists. `cluster`
+/// provides the fake API server that all replicas share.
 async fn run_replica(replica: &TestCluster, cluster: &TestCluster) -> Controllers {
     let TestCluster { plugin_options, options, settings, .. } = replica;
     let monitor = Monitor::new(plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());

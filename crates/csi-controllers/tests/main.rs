@@ -60,7 +60,8 @@ struct TestCluster {
     plugin_options: csi_identity::Options,
     options: Options,
     settings: Settings,
-    /// The temporary directory that has the driver's socket and the controllers' state files.
+    /// The temporary directory for the driver's socket and for the files in which the provisioner
+    /// saves its CreateVolume requests.
     directory: TempDir,
     /// The handle that keeps the fake driver running. Dropping or replacing it stops the driver.
     stop_driver: oneshot::Sender<()>,
@@ -128,8 +129,8 @@ impl TestCluster {
         ))
     }
 
-    /// Starts the controllers together with an agent, and returns the agent's HTTP endpoint for
-    /// health checks and metrics.
+    /// Starts the controllers together with an HTTP server for health checks and metrics, which
+    /// csi-identity's `Agent` provides. Returns the address of that server.
     async fn run_with_agent(&self) -> AgentHttpEndpoint {
         let http_endpoint = Some("127.0.0.1:0".into());
         let options = AgentOptions { http_endpoint, ..AgentOptions::default() };
@@ -140,7 +141,8 @@ impl TestCluster {
         AgentHttpEndpoint(address)
     }
 
-    /// Starts the controllers in a task, and lets them use `monitor` to watch the driver.
+    /// Starts the controllers in a task, and lets them use `monitor` to check whether the driver is
+    /// ready.
     fn run_with_monitor(&self, monitor: Monitor) -> AbortHandle {
         let plugin_options = self.plugin_options.clone();
         let options = self.options.clone();
@@ -231,14 +233,14 @@ impl TestCluster {
         self.api.put("csinodes", json!({"metadata": {"name": name}, "spec": {"drivers": drivers}}));
     }
 
-    /// Returns the number of state files in which the provisioner records volumes whose creation
-    /// has not finished.
+    /// Returns the number of files in the provisioner's state directory. Each file stands for a
+    /// CreateVolume call whose outcome is not known yet.
     fn unfinished_volume_count(&self) -> usize {
         std::fs::read_dir(self.directory.path().join("unfinished-volumes")).unwrap().count()
     }
 }
 
-/// The address at which an agent serves health checks and metrics over HTTP.
+/// The address of the HTTP server that serves the controllers' health checks and metrics.
 struct AgentHttpEndpoint(SocketAddr);
 
 impl AgentHttpEndpoint {
@@ -304,8 +306,9 @@ fn bind_or_release_pv(api: &FakeApiServer, pv: &Value) {
 /// Checks that the controllers finish their work after a crash at any of their API requests.
 ///
 /// For each N, this function gets a new cluster from `prepare`, crashes the controllers at request
-/// N, restarts them, and waits until `is_done` is true. It tries each crash point twice: once the
-/// API server ignores request N, and once it applies the request but the response is lost.
+/// N, restarts them, and waits until `is_done` is true. Each N is tried twice. The first time, the
+/// API server ignores request N. The second time, the API server carries out the request, but the
+/// response is lost.
 async fn crash_at_each_request(
     prepare: impl AsyncFn() -> TestCluster,
     is_done: impl Fn(&TestCluster) -> bool,

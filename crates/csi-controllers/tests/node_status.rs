@@ -1,5 +1,9 @@
 //! Tests how an agent publishes the identity annotation on the CSINode, and removes the startup
 //! taint from the Node.
+//!
+//! The agent runs beside a driver and registers it with the kubelet. The identity annotation shows
+//! the driver's version, capabilities and readiness. The startup taint keeps pods away from a node
+//! until the driver is registered and ready.
 
 use std::future::pending;
 use std::time::Duration;
@@ -25,18 +29,18 @@ const NODE: &str = "node-1";
 const IDENTITY_ANNOTATION: &str = "csi-identity.github.io/disk.acme.io";
 const STARTUP_TAINT: &str = "disk.acme.io/not-ready";
 
-/// A fake API server with the Node and CSINode `node-1`, for which a test can start a driver and an
-/// agent.
+/// A fake API server with the Node and CSINode `node-1`. A test can start a CSI driver for this
+/// node, and the agent that registers the driver with the kubelet.
 struct TestNode {
     api: FakeApiServer,
-    /// The client configuration with which the agent connects to the fake API server.
+    /// The client configuration for connecting to the fake API server.
     client_config: kube::Config,
     /// The temporary directory for the driver's socket and the registration socket.
     directory: TempDir,
 }
 
-/// A running driver without storage, together with handles to change its
-/// readiness and to stop it.
+/// A running CSI driver that has no volumes, together with handles to change its readiness and to
+/// stop it.
 struct RunningDriver {
     readiness: ReadinessHandle,
     /// The handle that keeps the driver running. Dropping it stops the driver.
@@ -54,7 +58,8 @@ impl TestNode {
         node
     }
 
-    /// Creates or replaces the Node, with the startup taint and one unrelated taint.
+    /// Creates or replaces the Node with two taints: the taint that must be removed once the driver
+    /// is ready, and an unrelated taint that must stay.
     fn put_node(&self, uid: &str) {
         let spec = json!({"taints": [{"key": STARTUP_TAINT}, {"key": "other"}]});
         self.api.put("nodes", json!({"metadata": {"name": NODE, "uid": uid}, "spec": spec}));
@@ -86,8 +91,9 @@ impl TestNode {
         RunningDriver { readiness, keep_running, task }
     }
 
-    /// Starts an agent that registers the driver, publishes the driver's identity, and removes the
-    /// startup taint.
+    /// Starts the agent that runs beside the driver. It offers the driver to the kubelet for
+    /// registration, writes the driver's version and readiness into an annotation of the CSINode,
+    /// and removes the Node's `not-ready` taint.
     async fn start_agent(&self) -> Controllers {
         let agent_options = AgentOptions {
             register: true,
@@ -111,8 +117,8 @@ impl TestNode {
         csi_controllers::start_with(monitor, &plugin, options, settings).await.unwrap()
     }
 
-    /// Tells the agent that the driver is registered, as the kubelet does in the last step of the
-    /// registration.
+    /// Calls NotifyRegistrationStatus on the registration socket, as the kubelet does after it has
+    /// registered the driver successfully.
     async fn confirm_registration(&self) {
         let socket = self.directory.path().join(format!("{DRIVER_NAME}-reg.sock"));
         eventually("the registration socket exists", || socket.exists()).await;
@@ -127,7 +133,8 @@ impl TestNode {
         self.api.get("csinodes", NODE).unwrap()["metadata"]["annotations"].take()
     }
 
-    /// Waits until the driver's identity annotation on the CSINode contains `text`.
+    /// Waits until the CSINode annotation that shows the driver's version and readiness contains
+    /// `text`.
     async fn wait_for_annotation(&self, text: &str) {
         eventually(text, || {
             let annotations = self.annotations();
@@ -138,8 +145,8 @@ impl TestNode {
         .await;
     }
 
-    /// Returns whether the startup taint is removed from the Node, and the unrelated taint is still
-    /// there.
+    /// Returns whether the driver's `not-ready` taint is gone from the Node, while the Node's other
+    /// taint is still there.
     fn is_untainted(&self) -> bool {
         self.api.get("nodes", NODE).unwrap()["spec"]["taints"] == json!([{"key": "other"}])
     }

@@ -1,4 +1,4 @@
-//! Tests what the controllers do when an operator replaces or force-deletes a Node, a PV or a
+//! Tests what the controllers do when an administrator replaces or force-deletes a Node, a PV or a
 //! VolumeAttachment.
 
 use csi_controllers::Controller;
@@ -12,10 +12,11 @@ use crate::{TestCluster, eventually};
 /// The name that Kubernetes gives to the VolumeAttachment of the volume handle `data` on `node-1`.
 const HASHED_ATTACHMENT_NAME: &str =
     "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
-/// The text of the event which warns that the volume may still be attached to the original machine.
+/// The text of the event which warns that the volume may still be attached to the machine that
+/// `node-1` had before it was replaced.
 const LEAK_WARNING: &str = "volume data may still be attached to id of node-1";
 
-/// Deletes an object at once by removing its finalizers, as an impatient operator would.
+/// Deletes an object at once by removing its finalizers, as an impatient administrator would.
 pub(crate) fn force_delete(cluster: &TestCluster, plural: &str, name: &str) {
     let metadata = json!({"finalizers": null, "deletionTimestamp": "2026-01-02T03:04:05Z"});
     cluster.api.patch(plural, name, &json!({"metadata": metadata}));

@@ -15,8 +15,8 @@ use crate::{TestCluster, eventually};
 const ATTACH_METHOD: &str = "ControllerPublishVolume";
 const CREATE_PV: &str = "POST persistentvolumes";
 
-/// Runs an attacher that checks its attachments with ListVolumes every 20 ms, and whose backoff is
-/// longer than the test. The first calls to the driver fail with `errors`.
+/// Starts an attacher that compares its VolumeAttachments with ListVolumes every 20 ms, and that
+/// has a retry backoff of two minutes. The first calls to the driver fail with `errors`.
 async fn start_attacher(errors: impl IntoIterator<Item = Status>) -> TestCluster {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(20);

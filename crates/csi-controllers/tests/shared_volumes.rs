@@ -89,8 +89,8 @@ async fn a_volume_is_deleted_even_if_its_provisioner_secret_no_longer_exists() {
     cluster.delete_pvc_and_wait("data").await;
 }
 
-/// The finalizers exist before the provisioner starts, as if a replica that no longer runs had
-/// added them.
+/// The source PVCs and VolumeSnapshots already have the provisioner's finalizers when the
+/// provisioner starts, as if an earlier replica had added the finalizers and then stopped.
 #[tokio::test]
 async fn a_deleted_data_source_is_released_unless_a_pvc_needs_it_or_another_driver_owns_it() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -152,8 +152,8 @@ async fn a_deleted_data_source_is_released_unless_a_pvc_needs_it_or_another_driv
     }
 }
 
-/// Returns a cluster that is configured for the attacher. The cluster has the PV `data`, and the
-/// pending VolumeAttachment `a` of that PV to `node-1`.
+/// Returns a test cluster that is configured for the attacher. It has a PV named `data`, and a
+/// VolumeAttachment named `a` that requests this PV on `node-1` and is not attached yet.
 pub(crate) async fn start_with_attachment() -> TestCluster {
     let cluster = start_shared_cluster(Controller::Attacher).await;
     let csi = json!({
@@ -169,7 +169,7 @@ pub(crate) async fn start_with_attachment() -> TestCluster {
     cluster
 }
 
-/// Returns the VolumeAttachment `a`, or JSON null if that object does not exist.
+/// Returns the VolumeAttachment named `a`, or JSON null if that object does not exist.
 pub(crate) fn attachment(cluster: &TestCluster) -> Value {
     cluster.api.get("volumeattachments", "a").unwrap_or_default()
 }
@@ -246,7 +246,8 @@ async fn a_volume_attachment_that_is_deleted_during_its_attach_is_detached() {
     assert_eq!(cluster.driver.call_count("ControllerUnpublishVolume"), 1);
 }
 
-/// The status update fails as it does while an admission webhook is down.
+/// The API server returns 500 for the update of the VolumeAttachment's status, as it does while an
+/// admission webhook is down.
 #[tokio::test]
 async fn a_failed_status_update_after_an_attach_causes_an_event_and_is_retried() {
     let cluster = start_with_attachment().await;

@@ -10,7 +10,8 @@ use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 const CONTENTS: &str = "volumesnapshotcontents";
 /// The label of a VolumeSnapshotContent that names the node whose snapshotter is responsible.
 const MANAGED_BY_LABEL: &str = "snapshot.storage.kubernetes.io/managed-by";
-/// The key that marks a VolumeSnapshotContent while the outcome of CreateSnapshot is unknown.
+/// The key of the annotation and label that a VolumeSnapshotContent has while the outcome of
+/// CreateSnapshot is unknown.
 const BEING_CREATED_KEY: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-created";
 
 /// Returns a cluster that is configured for the snapshotter, and has the VolumeSnapshotContent
@@ -147,8 +148,8 @@ async fn an_imported_snapshot_is_adopted_only_by_the_node_whose_driver_has_the_s
     assert_eq!(content(&cluster), before);
 }
 
-/// The snapshot-controller sets that label only if it runs with
-/// `--enable-distributed-snapshotting`.
+/// The `managed-by` label can be missing, because the snapshot-controller sets it only if it runs
+/// with `--enable-distributed-snapshotting`.
 #[tokio::test]
 async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its_volume() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;

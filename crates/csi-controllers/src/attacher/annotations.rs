@@ -2,6 +2,9 @@
 //!
 //! A PV can be replaced by a PV with another disk, and a node by another machine with the same
 //! name. The VolumeAttachment therefore records the IDs that were sent to the driver.
+//!
+//! A "disk" is a volume in the storage system, identified by its volume handle. A "machine" is a
+//! computer, identified by its CSI node ID.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +19,16 @@ use crate::volumes::csi_conversion;
 
 /// The VolumeAttachment annotation that records the volume handle of the attached disk.
 pub(super) const VOLUME_HANDLE_ANNOTATION: &str = "csi-identity/volume-handle";
-/// The VolumeAttachment annotation that records the Secret for the attach, as `namespace/name`.
+/// The VolumeAttachment annotation that names the Secret for ControllerPublishVolume and
+/// ControllerUnpublishVolume, as `namespace/name`.
 const PUBLISH_SECRET_ANNOTATION: &str = "csi-identity/publish-secret";
-/// The annotation that records the UID of the VolumeAttachment for which the other annotations were
-/// written. It reveals a copy, because backup tools copy annotations but not the UID.
+/// The annotation in which the attacher stores a VolumeAttachment's own UID.
+///
+/// If the annotation differs from the real UID, the object was copied, for example by a backup
+/// tool, which copies annotations but not the UID.
 const ATTACHMENT_UID_ANNOTATION: &str = "csi-identity/attachment-uid";
-/// The VolumeAttachment annotation with a JSON list of the node IDs of earlier machines that had
-/// the node's name. Only older releases write this annotation.
+/// The VolumeAttachment annotation that lists, as JSON, the CSI node IDs that the node had before
+/// its machine was replaced. Only older releases of this attacher write the annotation.
 const EARLIER_NODE_IDS_ANNOTATION: &str = "csi-identity/earlier-node-ids";
 
 /// The volume handle and the Secret that are needed to detach a disk.
@@ -33,16 +39,19 @@ pub(super) struct DiskReference {
 }
 
 impl DiskReference {
-    /// Returns the disk that a PV refers to. Fails if the PV cannot be translated to CSI.
+    /// Returns the volume handle and the controller publish Secret of a PV. Fails if the PV is not
+    /// a CSI PV and cannot be translated into a CSI PV.
     pub(super) fn from_pv(pv: &PersistentVolume) -> Result<Self, ReconcileError> {
         let csi = csi_conversion::csi_source(pv)?;
         let secret = csi.controller_publish_secret_ref.clone().map(Box::new);
         Ok(Self { handle: csi.volume_handle.as_str().into(), secret })
     }
 
-    /// Returns the disk that the annotations of a VolumeAttachment record.
+    /// Returns the volume handle and the Secret that the attacher has saved in the annotations of a
+    /// VolumeAttachment.
     ///
-    /// Returns None if external-attacher or an older release has attached the volume.
+    /// Returns None if the annotations have no volume handle, for example because the upstream
+    /// external-attacher has attached the volume.
     pub(super) fn from_annotations(attachment: &VolumeAttachment) -> Option<Self> {
         let annotations = attachment.annotations();
         let handle = annotations.get(VOLUME_HANDLE_ANNOTATION)?;
@@ -54,9 +63,10 @@ impl DiskReference {
     }
 }
 
-/// Returns the merge patch that records a disk and a node ID in a VolumeAttachment's annotations.
+/// Returns the annotations that have to change so that a VolumeAttachment stores a volume handle,
+/// its Secret and a CSI node ID. A value of None removes the annotation.
 ///
-/// The patch is empty if the annotations are already correct.
+/// The map is empty if the annotations are already correct.
 pub(super) fn annotation_changes(
     attachment: &VolumeAttachment,
     disk: &DiskReference,
@@ -94,7 +104,8 @@ pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Optio
     )
 }
 
-/// Returns all node IDs that the annotations of a VolumeAttachment record. The latest ID is last.
+/// Returns all CSI node IDs that are stored in the annotations of a VolumeAttachment, oldest first.
+/// There can be several IDs if the node's machine was replaced.
 pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     let annotations = attachment.annotations();
     let earlier_json = annotations.get(EARLIER_NODE_IDS_ANNOTATION);
@@ -104,8 +115,8 @@ pub(super) fn recorded_node_ids(attachment: &VolumeAttachment) -> Vec<String> {
     node_ids
 }
 
-/// Returns whether a PV certainly refers to another disk than the disk for which the
-/// VolumeAttachment was created.
+/// Returns whether a PV now refers to a different disk than when its VolumeAttachment was created,
+/// for example because the PV was replaced. Returns false if that cannot be determined.
 pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, pv: &PersistentVolume) -> bool {
     let recorded_handle = attachment.annotations().get(VOLUME_HANDLE_ANNOTATION);
     let Ok(csi) = csi_conversion::csi_source(pv) else { return recorded_handle.is_some() };
@@ -122,10 +133,11 @@ pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, pv: &PersistentVo
         && pv.creation_timestamp() >= attachment.creation_timestamp()
 }
 
-/// Returns whether the name of a VolumeAttachment is consistent with a volume handle.
+/// Returns whether a VolumeAttachment may have been created for a volume handle, judging by the
+/// VolumeAttachment's name.
 ///
-/// Kubernetes derives the name from a hash of the handle, the driver and the node. A name of any
-/// other form matches every handle.
+/// Kubernetes names the object `csi-HASH`, with a hash of the handle, the driver name and the node
+/// name. If the name has any other form, the result is true for every handle.
 pub(super) fn name_matches_handle(attachment: &VolumeAttachment, handle: &str) -> bool {
     let name = attachment.name_any();
     let Some(hash) = name.strip_prefix("csi-").filter(|hash| hash.len() == 64) else { return true };

@@ -20,14 +20,16 @@ use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
 use crate::volumes::{csi_conversion, secrets};
 
-/// The disk and the machine for a ControllerUnpublishVolume call.
+/// The arguments of a ControllerUnpublishVolume call: the disk to detach, and the CSI node ID to
+/// detach it from.
 struct DetachTarget {
     disk: DiskReference,
     node_id: String,
 }
 
 impl AttachmentReconciler {
-    /// Detaches the volume of a deleted VolumeAttachment, and removes our finalizer.
+    /// Detaches the volume of a VolumeAttachment that is being deleted, and removes the attacher's
+    /// finalizer from that object.
     ///
     /// Returns the updated VolumeAttachment. If the object is now gone, returns its last version
     /// without the finalizer.
@@ -85,9 +87,12 @@ impl AttachmentReconciler {
         Ok(())
     }
 
-    /// Tells the outage detection the namespace of the PVC whose volume has failed to detach.
+    /// Looks up the namespace of the PVC whose volume has failed to detach, and stores that
+    /// namespace with the failed call. A storage outage is reported only if calls fail for several
+    /// namespaces.
     ///
-    /// This happens only after a failure, so that a successful detach does not have to read the PV.
+    /// The lookup happens only after a failure, so that a successful detach does not have to read
+    /// the PV.
     async fn record_pvc_namespace(&self, attachment: &VolumeAttachment) {
         if !call_tracking::has_call_namespace()
             && let Ok(pv) = self.source_pv(attachment, false).await
@@ -96,8 +101,8 @@ impl AttachmentReconciler {
         }
     }
 
-    /// Reports a possible leak if a VolumeAttachment has disappeared before its volume was
-    /// detached.
+    /// Warns that a volume may still be attached, if its VolumeAttachment was removed before the
+    /// attacher had detached the volume.
     ///
     /// Somebody may have removed the finalizer, or the deletion may have begun just before the
     /// finalizer was added.
@@ -117,8 +122,8 @@ impl AttachmentReconciler {
         }
     }
 
-    /// Reports a possible leak if the annotations of a VolumeAttachment record any node ID other
-    /// than `current_node_id`, because the disk may still be attached to that machine.
+    /// Warns that a disk may still be attached to a node's former machine. The warning is emitted
+    /// if the VolumeAttachment's annotations contain a CSI node ID other than `current_node_id`.
     pub(super) fn report_earlier_machines(
         &self,
         attachment: &VolumeAttachment,
@@ -156,11 +161,12 @@ impl AttachmentReconciler {
         self.context.events.report_leak(attachment.object_ref(&()), &message);
     }
 
-    /// Decides which disk to detach from which machine.
+    /// Chooses the volume handle and the CSI node ID for detaching the volume of a
+    /// VolumeAttachment. If no safe choice exists, emits a warning event and returns None.
     ///
-    /// The PV and the CSINode are used if both are still valid. The annotations replace only one of
-    /// them, and only if the VolumeAttachment is not a copy. If no detach is safe, this emits a
-    /// warning and returns None.
+    /// Normally the handle comes from the PV, and the node ID comes from the CSINode. If only one
+    /// of these two values is available, the other value comes from the VolumeAttachment's
+    /// annotations. The annotations are not used if they may have been copied from another cluster.
     async fn detach_target(
         &self,
         attachment: &VolumeAttachment,
@@ -198,7 +204,8 @@ impl AttachmentReconciler {
         Ok(None)
     }
 
-    /// Reports a possible leak for a detach that was skipped because it would not be safe.
+    /// Warns that a disk may still be attached, because the attacher has skipped the detach.
+    /// `reason` says why the detach would not have been safe.
     fn report_skipped_detach(
         &self,
         attachment: &VolumeAttachment,
@@ -215,7 +222,8 @@ impl AttachmentReconciler {
     /// Returns the disk of a VolumeAttachment's PV, or None if the PV was deleted or no longer
     /// refers to the disk that was attached.
     ///
-    /// A missing PV is an error if the annotations record no disk.
+    /// A missing PV is an error if the VolumeAttachment's annotations do not contain the volume
+    /// handle either.
     async fn attached_disk_of_pv(
         &self,
         attachment: &VolumeAttachment,

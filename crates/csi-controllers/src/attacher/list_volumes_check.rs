@@ -40,23 +40,26 @@ pub(super) enum AttachmentMismatch {
     Completed,
 }
 
-/// The VolumeAttachments, disks and node IDs from the watches, so that a comparison with
-/// ListVolumes needs no request to the API server.
+/// In-memory indexes of the VolumeAttachments, volume handles and CSI node IDs. Watches fill the
+/// indexes, so the attacher can check the driver's ListVolumes response against them without any
+/// request to the API server.
 struct ComparisonInputs {
     attachments: WatchIndex<Arc<ExpectedAttachment>>,
     disks: PvDiskIndex,
-    /// The driver's ID of each node, by the name of the node.
+    /// The CSI node ID of each node, by the name of the node.
     node_ids: WatchIndex<Box<str>>,
 }
 
-/// The fields of a VolumeAttachment that are compared with ListVolumes. They are kept only if the
-/// volume is attached, or if its last call has failed.
+/// The fields of a VolumeAttachment that the attacher compares with the driver's ListVolumes
+/// response. They are stored only if the volume is attached, or if its last attach or detach has
+/// failed.
 struct ExpectedAttachment {
     uid: Option<String>,
     state: AttachmentState,
     volume: VolumeReference,
     node_name: Box<str>,
-    /// The node ID from the annotation of the VolumeAttachment.
+    /// The CSI node ID that the attacher wrote into the VolumeAttachment's annotations before it
+    /// attached the volume.
     recorded_node_id: Option<Box<str>>,
 }
 
@@ -64,7 +67,8 @@ struct ExpectedAttachment {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum AttachmentState {
     Attached,
-    /// The driver had lost the attachment, and attaching the volume again has failed.
+    /// The status says `attached`, but also has an attach error. This happens if the volume was
+    /// detached outside Kubernetes, and attaching it again has failed.
     ReattachFailed,
     AttachFailed,
     DetachFailed,
@@ -73,19 +77,21 @@ enum AttachmentState {
 /// The volume of a VolumeAttachment, identified by its handle or by its PV.
 enum VolumeReference {
     Handle(Box<str>),
-    /// The name of the PV, which is used if the VolumeAttachment records no volume handle.
+    /// The name of the volume's PV. This variant is used if the VolumeAttachment itself does not
+    /// contain the volume handle.
     Pv(Box<str>),
 }
 
-/// Returns whether a driver attaches volumes, and lists the nodes to which they are attached.
+/// Returns whether a driver supports ControllerPublishVolume, and reports in ListVolumes to which
+/// nodes each volume is attached.
 pub(super) fn is_supported_by(driver: &DriverInfo) -> bool {
     [PublishUnpublishVolume, ListVolumes, ListVolumesPublishedNodes]
         .into_iter()
         .all(|capability| driver.has_capability(capability))
 }
 
-/// Starts the task that periodically compares the VolumeAttachments with ListVolumes, if the driver
-/// supports that.
+/// Starts the task that periodically compares the VolumeAttachments with the driver's ListVolumes
+/// response, if the driver reports attached nodes in ListVolumes.
 pub(super) fn start(
     watches: &mut SharedWatches,
     reconciler: Arc<AttachmentReconciler>,
@@ -110,7 +116,8 @@ pub(super) fn start(
     });
 }
 
-/// Passes the result of a comparison to the reconciler, and queues the affected VolumeAttachments.
+/// Gives the reconciler the VolumeAttachments whose status differs from the driver's ListVolumes
+/// response, and adds each of them to the work queue.
 fn queue_mismatches(
     mismatches: HashMap<ObjectId, AttachmentMismatch>,
     reconciler: &AttachmentReconciler,
@@ -133,7 +140,8 @@ fn queue_mismatches(
 }
 
 impl ComparisonInputs {
-    /// Creates the indexes, which the watches of VolumeAttachments and CSINodes keep up to date.
+    /// Creates in-memory indexes of the VolumeAttachments and the CSI node IDs, and registers the
+    /// watches that keep these indexes up to date.
     fn watch(context: &ControllerContext, watches: &mut SharedWatches, disks: PvDiskIndex) -> Self {
         let inputs =
             Self { attachments: WatchIndex::default(), disks, node_ids: WatchIndex::default() };
@@ -196,7 +204,8 @@ impl ComparisonInputs {
         Ok(mismatches)
     }
 
-    /// Returns whether ListVolumes shows the volume of a VolumeAttachment on its node.
+    /// Returns whether the driver's ListVolumes response shows a VolumeAttachment's volume as
+    /// attached to the VolumeAttachment's node.
     ///
     /// Returns None if the volume handle or the node ID is unknown.
     fn is_published(
@@ -221,7 +230,7 @@ impl ComparisonInputs {
         Some(published_node_ids.iter().any(|published_id| **published_id == *node_id))
     }
 
-    /// Returns the driver's ID of a VolumeAttachment's node, or None if the ID is unknown.
+    /// Returns the CSI node ID of a VolumeAttachment's node, or None if the ID is unknown.
     fn node_id_of(&self, expected: &ExpectedAttachment) -> Option<Box<str>> {
         // The CSINode takes precedence, because another machine may have the node's name by now.
         if let Some(registered_node_id) = self.node_ids.get(&expected.node_name) {
@@ -233,7 +242,8 @@ impl ComparisonInputs {
         if may_use_recorded_id { expected.recorded_node_id.clone() } else { None }
     }
 
-    /// Returns the volume handle of a PV from the watch, and logs a warning if the PV is missing.
+    /// Returns the volume handle of a PV from the in-memory index of PVs, or None if the PV is not
+    /// in the index. Logs a warning if the PV is missing although all PVs have been listed.
     fn handle_of_pv(&self, pv: &str) -> Option<Box<str>> {
         let disk = self.disks.get(pv);
         if disk.is_none() && self.disks.is_complete() {
@@ -244,9 +254,11 @@ impl ComparisonInputs {
 }
 
 impl ExpectedAttachment {
-    /// Extracts the fields for the comparison from a VolumeAttachment.
+    /// Extracts from a VolumeAttachment the fields that are compared with the driver's ListVolumes
+    /// response.
     ///
-    /// Returns None if the VolumeAttachment is for another driver, or has no result to compare yet.
+    /// Returns None if the VolumeAttachment is for another driver, or if its attach or detach has
+    /// neither succeeded nor failed yet.
     fn from_attachment(attachment: &VolumeAttachment, driver: &DriverInfo) -> Option<Self> {
         if !driver.owns_attachment(attachment) {
             return None;

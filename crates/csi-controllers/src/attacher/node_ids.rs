@@ -14,20 +14,23 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::runtime::context::ControllerContext;
 
-/// How long a node ID is cached. The time is long enough for the volumes of a drained node to share
-/// one request, and is about the delay that a watch can have.
+/// How long the attacher caches a node's CSI node ID.
+///
+/// When a node is drained, all its volumes are detached at once, and can then share one read of the
+/// CSINode. The time is as short as the usual delay of a watch.
 const NODE_ID_MAX_AGE: Duration = Duration::from_millis(500);
 
-/// A very short-lived cache of the driver's node IDs, by node name. It replaces a watch, which
-/// would keep all nodes of the cluster in memory.
+/// A very short-lived cache of the CSI node ID of each node, by node name. The attacher uses this
+/// cache instead of watching CSINodes, which would keep all nodes of the cluster in memory.
 #[derive(Default)]
 pub(super) struct NodeIdCache(Mutex<HashMap<String, (Instant, NodeIdLookup)>>);
 
-/// The result of one lookup of a node ID. Concurrent workers share the lookup and its request.
+/// The result of reading one node's CSI node ID, which concurrent workers share so that only one
+/// request is sent. The inner value is None if the driver is not registered on the node.
 type NodeIdLookup = Arc<OnceCell<Option<String>>>;
 
 impl NodeIdCache {
-    /// Returns the driver's ID of a node, or None if the node has no CSINode or the driver is not
+    /// Returns the CSI node ID of a node, or None if the node has no CSINode or the driver is not
     /// registered there.
     pub(super) async fn get(
         &self,
@@ -40,7 +43,8 @@ impl NodeIdCache {
         lookup.get_or_try_init(read).await.cloned()
     }
 
-    /// Removes the expired lookups, and returns the current or a new lookup for a node.
+    /// Returns the cache entry for a node's CSI node ID, and creates an empty entry if there is
+    /// none. All expired entries are removed first.
     fn shared_lookup(&self, node_name: &str) -> NodeIdLookup {
         let mut lookups = self.0.lock();
         lookups.retain(|_, (started_at, _)| started_at.elapsed() < NODE_ID_MAX_AGE);

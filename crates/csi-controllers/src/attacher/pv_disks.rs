@@ -11,11 +11,13 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
-/// The disks of the driver's PVs by PV name, as the watch has shown them. Clones share the index.
+/// An in-memory index of the volume handle and Secret of each of the driver's PVs, by PV name. A
+/// watch of PVs fills the index. Cloning this value does not copy the index.
 #[derive(Clone)]
 pub(super) struct PvDiskIndex(WatchIndex<PvDisk>);
 
-/// The entry for one PV in a [`PvDiskIndex`].
+/// The data that the attacher keeps in memory about one PV: its volume handle and Secret, and
+/// whether it has the attacher's finalizer.
 #[derive(Clone)]
 struct PvDisk {
     disk: DiskReference,
@@ -24,10 +26,11 @@ struct PvDisk {
 }
 
 impl PvDiskIndex {
-    /// Creates an index that the watch of PVs keeps up to date.
+    /// Creates an index of the volume handle and Secret of each PV. The watch of PVs keeps the
+    /// index up to date.
     ///
     /// PVs without the attacher's finalizer are indexed only if `includes_unprotected` is true.
-    /// Only the comparison with ListVolumes needs those PVs.
+    /// They are needed only to compare VolumeAttachments with the driver's ListVolumes response.
     pub(super) fn watch(
         driver: &Arc<DriverInfo>,
         includes_unprotected: bool,
@@ -51,17 +54,19 @@ impl PvDiskIndex {
         Self(disks)
     }
 
-    /// Returns whether the watch has listed all PVs.
+    /// Returns whether the initial list of all PVs has finished, so that no PV is missing from the
+    /// index.
     pub(super) fn is_complete(&self) -> bool {
         self.0.is_complete()
     }
 
-    /// Returns the disk of a PV, or None if the PV is not in the index.
+    /// Returns the volume handle and Secret of a PV, or None if the PV is not in the index.
     pub(super) fn get(&self, pv_name: &str) -> Option<DiskReference> {
         self.0.get(pv_name).map(|entry| entry.disk)
     }
 
-    /// Returns the disk of a PV, but only if the PV has the attacher's finalizer.
+    /// Returns the volume handle and Secret of a PV. Returns None if the PV lacks the attacher's
+    /// finalizer or is not in the index.
     pub(super) fn get_if_protected(&self, pv_name: &str) -> Option<DiskReference> {
         self.0.get(pv_name).filter(|entry| entry.has_finalizer).map(|entry| entry.disk)
     }

@@ -19,8 +19,8 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::attached_pvs::AttachedPvs;
 use crate::volumes::driver_info::DriverInfo;
 
-/// How often a deleted PV checks whether it is still attached. Usually the deletion of the
-/// VolumeAttachment wakes the PV earlier.
+/// How often the attacher checks whether a PV that is being deleted still has a VolumeAttachment.
+/// Usually the deletion of the VolumeAttachment triggers the check earlier.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// Starts the reconciler that removes the attacher's finalizer from deleted PVs.

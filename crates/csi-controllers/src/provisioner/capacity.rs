@@ -34,13 +34,15 @@ use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::ownership::affinity_matches;
 use crate::volumes::topology::NodeLocationCache;
 
-/// The delay after each refresh, so that a burst of volumes causes only a few updates per second.
+/// The shortest time between two updates of the CSIStorageCapacity objects, so that creating many
+/// volumes at once causes only a few updates per second.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts to publish CSIStorageCapacity objects, if the flags and the driver allow it.
+/// Starts the task that publishes CSIStorageCapacity objects, unless `--enable-capacity` is false
+/// or the driver does not support GetCapacity.
 ///
-/// Kubernetes deletes the objects together with their owner. On a node, the owner is the driver's
-/// pod, so the objects disappear when the node is deleted.
+/// Kubernetes deletes the objects together with their owner. If the provisioner runs on each node,
+/// the owner is the driver's pod, so the objects disappear when the node is deleted.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -75,7 +77,8 @@ pub(super) fn start(
     });
 }
 
-/// Reports a capacity change whenever a StorageClass is created, changed or deleted.
+/// Triggers an update of the CSIStorageCapacity objects whenever a StorageClass is created, changed
+/// or deleted.
 fn watch_storage_classes(context: &ControllerContext, watches: &mut SharedWatches) {
     let changes = Arc::clone(&context.capacity_changes);
     watches.storage_class_listeners.push(Box::new(move |event| match event {
@@ -90,8 +93,8 @@ fn watch_storage_classes(context: &ControllerContext, watches: &mut SharedWatche
 /// Watches this process's CSIStorageCapacity objects, and returns an index of their resource
 /// versions.
 ///
-/// A deletion is reported as a capacity change, because Kubernetes deletes the objects of the
-/// driver's old pod when that pod is replaced.
+/// If one of the objects is deleted, it is created again. This is needed because Kubernetes deletes
+/// the objects of the driver's old pod when that pod is replaced.
 fn watch_capacity_objects(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -116,8 +119,8 @@ fn watch_capacity_objects(
     versions
 }
 
-/// Watches the CSINodes, and reports a capacity change when the cluster's set of topology segments
-/// may have changed.
+/// Watches the CSINodes, and triggers an update of the CSIStorageCapacity objects when a topology
+/// segment, such as a zone, may have appeared or disappeared.
 fn watch_csi_nodes(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -151,19 +154,23 @@ struct CapacityPublisher {
     locations: Arc<NodeLocationCache>,
     /// The owner reference for the CSIStorageCapacity objects, if an owner was found.
     owner: Option<OwnerReference>,
-    /// The resource version of each CSIStorageCapacity object, as the watch has shown it.
+    /// The latest resource version of each CSIStorageCapacity object, by name, as received from a
+    /// watch.
     watched_versions: WatchIndex<String>,
 }
 
-/// The data that the capacity publisher keeps from one refresh to the next.
+/// The CSIStorageCapacity objects and topology segments that are kept in memory between two updates
+/// of the published capacity, so that they need not be read again.
 struct CapacityState<'a> {
     published: PublishedCapacities<'a>,
-    /// The topology segments to publish. A driver without a topology has one empty segment.
+    /// The topology segments, such as zones, for which the free capacity is published. A driver
+    /// without a topology has one empty segment.
     segments: Vec<Topology>,
 }
 
 impl CapacityPublisher {
-    /// Refreshes the published capacity after each change and at each poll, and retries failures.
+    /// Runs forever, and updates the CSIStorageCapacity objects periodically and whenever the free
+    /// capacity may have changed. A failed update is retried with a backoff.
     async fn run(&self) -> Infallible {
         let ControllerContext { config, capacity_changes, mut driver_watch, .. } =
             self.context.clone();
@@ -217,8 +224,8 @@ impl CapacityPublisher {
         }
     }
 
-    /// Returns whether a refresh can use the state of the last refresh instead of reading the
-    /// objects and the topology segments again.
+    /// Returns whether the CSIStorageCapacity objects and topology segments in `state` are still
+    /// valid after `changes`, so that they need not be read from the API server again.
     fn can_reuse(&self, state: &CapacityState<'_>, changes: &[CapacityChange]) -> bool {
         if changes.contains(&CapacityChange::CapacityObjects) {
             return false;
@@ -233,7 +240,10 @@ impl CapacityPublisher {
     }
 
     /// Deletes obsolete CSIStorageCapacity objects, creates missing ones, and updates the objects
-    /// that `changes` affects. Returns the state for the next refresh.
+    /// that `changes` affects.
+    ///
+    /// `state` holds the objects and topology segments from the previous call. If it is None, they
+    /// are read from the API server. Returns the `state` for the next call.
     async fn refresh<'a>(
         &'a self,
         state: Option<CapacityState<'a>>,

@@ -37,16 +37,16 @@ const FS_TYPE_PARAMETER: &str = "csi.storage.k8s.io/fstype";
 
 /// All inputs for creating the volume and the PV of one PVC.
 ///
-/// The request is kept until the outcome of CreateVolume is known. A retry therefore sends the same
-/// call, whatever has happened to the PVC. The serialized fields are the format of the files in
-/// `--state-dir`. The request is cloned for each volume, so the large fields are in an `Arc`.
+/// The provisioner keeps this value until the outcome of CreateVolume is known, so that a retry can
+/// send the same call even if the PVC has changed or was deleted. The value is also saved as a JSON
+/// file in `--state-dir`. The large fields are in an `Arc`, to make cloning cheap.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ProvisioningRequest {
     /// The reference to the PVC, which becomes the `claimRef` of the PV.
     #[serde(rename = "claim")]
     pub(super) pvc_ref: ObjectReference,
-    /// The name of the PV and of the volume in the driver. external-provisioner would choose the
-    /// same name.
+    /// The name of the new PV, which is also the volume name in the CreateVolume call. The upstream
+    /// external-provisioner would choose the same name.
     pub(super) name: String,
     /// The spec of the PVC.
     pub(super) spec: Arc<PersistentVolumeClaimSpec>,
@@ -56,8 +56,9 @@ pub(super) struct ProvisioningRequest {
     /// The node that is selected for the PVC, usually by the scheduler.
     #[serde(rename = "node")]
     pub(super) selected_node: Option<String>,
-    /// The topologies in which the driver may create the volume. Only a cluster-wide provisioner
-    /// uses this field.
+    /// The topologies, such as zones, in which the driver may create the volume. The field is None
+    /// if there is no restriction, or if the provisioner manages only the local volumes of one
+    /// node.
     #[serde(rename = "places")]
     pub(super) topology: Option<Arc<AccessibilityRequirements>>,
     pub(super) secrets: VolumeSecretRefs,
@@ -67,19 +68,22 @@ pub(super) struct ProvisioningRequest {
     /// The annotations of the PVC.
     pub(super) annotations: Arc<BTreeMap<String, String>>,
     /// The earlier CreateVolume calls for this PVC whose outcome is still unknown, oldest first.
-    /// They were for another node or StorageClass.
+    /// They were made before the PVC's selected node changed or its StorageClass was replaced.
     #[serde(rename = "earlier", default, skip_serializing_if = "Vec::is_empty")]
     pub(super) earlier_calls: Vec<ProvisioningRequest>,
-    /// Whether it is certain that no PV was ever written for the volume, so that no pod has used
-    /// it.
+    /// Whether it is certain that the volume has never had a PV. If true, no pod can have used the
+    /// volume.
     ///
-    /// The field is cleared before the PV is written. It is false in the files of older releases.
+    /// The field is set to false just before the PV is created. It is also false if it is missing
+    /// from a file that an older release has saved.
     #[serde(default)]
     pub(super) never_had_pv: bool,
-    /// The volume that the driver has returned, kept in memory until its PV has been written.
+    /// The volume from a successful CreateVolume response. It is kept in memory until its PV has
+    /// been created.
     #[serde(skip)]
     pub(super) created_volume: Option<Arc<Volume>>,
-    /// Whether the API server has rejected every attempt to write the PV for `created_volume`.
+    /// Whether the API server has rejected every attempt to create the PV for the new volume, so
+    /// that the PV has certainly never existed.
     #[serde(skip)]
     pub(super) was_pv_rejected: bool,
 }
@@ -89,7 +93,8 @@ pub(super) fn is_pending(pvc: &PersistentVolumeClaim) -> bool {
     pvc.metadata.deletion_timestamp.is_none() && !is_bound(pvc)
 }
 
-/// Returns whether a PVC names its PV or is marked as bound. A binding cannot be undone.
+/// Returns whether a PVC is bound, which means that it has `spec.volumeName` or the annotation
+/// `pv.kubernetes.io/bind-completed`.
 pub(super) fn is_bound(pvc: &PersistentVolumeClaim) -> bool {
     let pv_name = pvc.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
     pvc.annotations().contains_key(BIND_COMPLETED_ANNOTATION)
@@ -98,7 +103,8 @@ pub(super) fn is_bound(pvc: &PersistentVolumeClaim) -> bool {
 
 /// Returns the name of a PVC's StorageClass, or an empty string if the PVC names none.
 ///
-/// The deprecated annotation takes precedence over the field.
+/// The deprecated annotation `volume.beta.kubernetes.io/storage-class` takes precedence over
+/// `spec.storageClassName`.
 pub(super) fn storage_class_name(pvc: &PersistentVolumeClaim) -> String {
     let from_annotation = pvc.annotations().get(STORAGE_CLASS_ANNOTATION);
     let from_spec = pvc.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref());
@@ -119,10 +125,10 @@ pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> Result<i64, S
 }
 
 impl ProvisioningRequest {
-    /// Builds a request from a PVC and its StorageClass.
+    /// Collects the inputs for creating a volume from a PVC and its StorageClass.
     ///
-    /// The topology, the source and the attributes stay empty, because they come from other
-    /// objects.
+    /// The fields `topology`, `source` and `attributes` stay empty, because their values come from
+    /// other Kubernetes objects.
     pub(super) fn new(
         pvc: PersistentVolumeClaim,
         class: Arc<StorageClass>,
@@ -165,14 +171,16 @@ impl ProvisioningRequest {
         })
     }
 
-    /// Returns the ID of the request's PVC. The PVC may have been deleted since.
+    /// Returns the namespace, name and UID of the PVC for which the volume is created. That PVC may
+    /// no longer exist.
     pub(super) fn pvc_id(&self) -> ObjectId {
         ObjectId::from(&self.pvc_ref)
     }
 
     /// Builds the CreateVolume request for the driver, without the secrets.
     ///
-    /// Fails if the PVC or its StorageClass specifies something that cannot be provisioned.
+    /// Fails if the PVC or its StorageClass has an invalid or unsupported setting, such as a
+    /// selector.
     pub(super) fn to_create_volume_request(
         &self,
         driver: &DriverInfo,
@@ -313,7 +321,8 @@ impl ProvisioningRequest {
 
     /// Returns the filesystem type from the StorageClass, or else the configured default.
     ///
-    /// An empty string lets the driver choose. Fails if the StorageClass sets the type twice.
+    /// An empty result lets the driver choose. Fails if the StorageClass has both parameters,
+    /// `fstype` and `csi.storage.k8s.io/fstype`.
     fn fs_type(&self, config: &ResolvedConfig) -> Result<String, String> {
         let parameters = self.class.parameters.iter().flatten();
         let fs_types: Vec<_> = parameters
@@ -332,8 +341,8 @@ impl ProvisioningRequest {
 
     /// Returns the topology requirement for CreateVolume.
     ///
-    /// A provisioner on a node requires that node's topology, and fails if the StorageClass does
-    /// not allow the node.
+    /// If this provisioner manages the local volumes of one node, the requirement is that node's
+    /// topology. The function then fails if the StorageClass does not allow the node.
     fn topology_requirement(
         &self,
         driver: &DriverInfo,
@@ -351,7 +360,7 @@ impl ProvisioningRequest {
 
 /// Converts the topologies from which a volume is accessible into the node affinity of its PV.
 ///
-/// Returns None if no topology has any segments.
+/// Returns None if the list is empty or all its topologies are empty.
 fn node_affinity(topologies: Vec<Topology>) -> Option<VolumeNodeAffinity> {
     let mut terms = Vec::new();
     for topology in topologies {
@@ -395,8 +404,8 @@ mod tests {
         }
     }
 
-    /// Builds the request for an example PVC, after replacing some fields of its spec and of its
-    /// StorageClass.
+    /// Builds the `ProvisioningRequest` for an example PVC. The arguments replace fields in the
+    /// PVC's spec and in its StorageClass.
     fn example_request(spec_changes: Value, class_changes: Value) -> ProvisioningRequest {
         let mut pvc = json!({
             "metadata": {"namespace": "default", "name": "data", "uid": "f0e1", "resourceVersion": "7"},
@@ -597,7 +606,8 @@ mod tests {
         }
     }
 
-    /// As with external-provisioner, the driver also gets the deprecated parameter `fstype`.
+    /// The deprecated StorageClass parameter `fstype` sets the filesystem type too. It is also
+    /// passed on to the driver, as the upstream external-provisioner does.
     #[test]
     fn the_filesystem_type_comes_from_the_storage_class_or_else_from_the_default() {
         for (parameters, fs_type, parameter_count) in [

@@ -30,7 +30,8 @@ pub(super) enum SourceKind {
     Pvc,
 }
 
-/// The validated source of a clone or restore, with its handle in the driver.
+/// The PVC or VolumeSnapshot from which a new volume is cloned or restored, after it has been read
+/// and validated. It includes the driver's ID of that volume or snapshot.
 ///
 /// The source object must not be deleted while the driver copies its data.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -40,8 +41,8 @@ pub(super) struct ResolvedSource {
     uid: Option<String>,
     /// The driver's ID of the source volume or snapshot.
     handle: String,
-    /// Whether this process can copy the source, and therefore protects the source with a
-    /// finalizer. The field is false for a source on another node.
+    /// Whether this process manages the PVC or VolumeSnapshot that is cloned or restored, and must
+    /// therefore keep a finalizer on that object. False if the data is stored on another node.
     #[serde(rename = "is_here")]
     pub(super) is_managed_here: bool,
 }
@@ -51,9 +52,11 @@ pub(super) struct ResolvedSource {
 pub(super) enum PvcDataSource {
     /// The PVC has no data source, and gets an empty volume.
     Empty,
-    /// The volume is a clone of the named PVC, or a restore of the named VolumeSnapshot.
+    /// The new volume is a clone of a PVC, or is restored from a VolumeSnapshot. The string is the
+    /// name of that PVC or VolumeSnapshot.
     CloneOrRestore(SourceKind, String),
-    /// A volume populator fills the volume from an object of the named kind.
+    /// A volume populator fills the volume. The string is the `kind` of the object that the PVC
+    /// names as its data source.
     Populator(String),
 }
 
@@ -76,7 +79,8 @@ impl PvcDataSource {
         Ok(Self::from_reference(source.api_group.as_deref(), &source.kind, &source.name))
     }
 
-    /// Classifies the object that a PVC names as its data source.
+    /// Decides whether the data source of a PVC is a VolumeSnapshot to restore, a PVC to clone, or
+    /// an object for a volume populator.
     fn from_reference(api_group: Option<&str>, kind: &str, name: &str) -> Self {
         match (api_group.unwrap_or_default(), kind) {
             (snapshot_types::SNAPSHOT_API_GROUP, "VolumeSnapshot") => {
@@ -88,16 +92,19 @@ impl PvcDataSource {
     }
 }
 
-/// The properties of a new volume that the source of a clone or restore has to fit.
+/// The driver, namespace, size and volume mode of a new volume. A PVC or VolumeSnapshot is checked
+/// against these values before it is cloned or restored into the new volume.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestedVolume<'a> {
     pub(super) driver: &'a DriverInfo,
-    /// The namespace of the new PVC, which is also the namespace of the source.
+    /// The namespace of the new PVC. The PVC or VolumeSnapshot to clone or restore is in the same
+    /// namespace.
     pub(super) namespace: &'a str,
     pub(super) size_bytes: i64,
     pub(super) volume_mode: &'a str,
-    /// Whether a snapshot with another volume mode may be restored, even if its
-    /// VolumeSnapshotContent lacks the annotation that allows this.
+    /// Whether a snapshot may always be restored with a different volume mode (`Block` or
+    /// `Filesystem`) than its source had. If false, the VolumeSnapshotContent must allow the change
+    /// with an annotation.
     pub(super) may_convert_mode: bool,
 }
 
@@ -131,7 +138,8 @@ impl ResolvedSource {
         VolumeContentSource { r#type: Some(source) }
     }
 
-    /// Reads a VolumeSnapshot and its content, and checks that the snapshot can be restored.
+    /// Reads a VolumeSnapshot and its VolumeSnapshotContent, and checks that the snapshot can be
+    /// restored.
     async fn resolve_snapshot(
         client: &Client,
         key: ObjectKey,
@@ -191,8 +199,8 @@ pub(super) async fn read_bound_pv(
     }
 }
 
-/// Returns whether an object is being deleted and lacks the finalizer that would keep it for a
-/// clone or restore.
+/// Returns whether an object has a deletion timestamp and does not have the given finalizer. A
+/// clone or restore must not start from that object, because it could disappear at any time.
 fn is_deleted_without_finalizer(object: &impl ResourceExt, finalizer: &str) -> bool {
     object.meta().deletion_timestamp.is_some()
         && !object.finalizers().iter().any(|name| name == finalizer)
@@ -294,7 +302,8 @@ fn check_clone_source(
     Ok(csi.volume_handle.clone())
 }
 
-/// Returns the error for a PVC whose source does not exist yet or has no volume yet.
+/// Returns the error for a PVC that cannot be provisioned yet, because its data source does not
+/// exist or is an unbound PVC.
 fn missing_dependency_error(message: String) -> ReconcileError {
     ReconcileError::Blocked(FailureCause::DependencyMissing, message)
 }
@@ -305,11 +314,13 @@ mod tests {
 
     use super::*;
 
-    /// A source that must be rejected: the requested size in GiB, the requested volume mode, an
-    /// edit of the example objects, and the start of the expected error.
+    /// A test case in which a clone or restore must be rejected. The fields are the requested size
+    /// in GiB, the requested volume mode, a function that edits the JSON of the source objects, and
+    /// the start of the expected error message.
     type RejectionCase = (i64, &'static str, fn(&mut Value), &'static str);
 
-    /// An edit that leaves the example objects unchanged.
+    /// A function that does nothing, for test cases that need no change to the JSON of their
+    /// Kubernetes objects.
     const NO_CHANGE: fn(&mut Value) = |_| {};
 
     fn driver_with_snapshots_and_clones() -> DriverInfo {

@@ -44,18 +44,22 @@ use crate::volumes::secrets::{self, PlaceholderValues};
 /// How long a local volume may still be mounted after its PV was released. Kubernetes releases the
 /// PV a moment before the kubelet has unmounted the volume.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How often a waiting PV checks whether the watch has finished listing all PVs.
+/// How often the provisioner checks whether its initial list of all PVs is complete. No volume is
+/// deleted before then.
 const LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a released PV checks whether it is still attached. Usually the deletion of the
-/// VolumeAttachment wakes the PV earlier.
+/// How often the provisioner checks whether a released PV still has a VolumeAttachment. Usually the
+/// deletion of the VolumeAttachment triggers the check earlier.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The annotation in which a node records the UID of a PV when it adds its ownership labels.
+/// The annotation that a node's provisioner writes when it labels a PV as belonging to that node.
+/// The value is the PV's UID.
 ///
-/// Without the annotation, nodes with the same topology would keep overwriting each other's labels.
+/// Other nodes do not label a PV whose annotation matches its UID. Otherwise, two nodes with the
+/// same topology would keep overwriting each other's labels.
 const LABELLED_UID_ANNOTATION: &str = "csi-identity/labelled-uid";
 
-/// The name of the retry step that changes only the metadata of a PV.
+/// The name under which failures to change a PV's finalizer or labels are tracked. These failures
+/// get the event reason `VolumeFailedUpdate` instead of `VolumeFailedDelete`.
 const UPDATE_STEP: &str = "update";
 
 /// Starts the reconciler that deletes volumes, and feeds its queue from the watch of PVs.
@@ -95,17 +99,21 @@ struct DeletionReconciler {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeletionStep {
     Nothing,
-    /// Add the finalizer, so that the PV cannot disappear before its volume is deleted.
+    /// Add the provisioner's finalizer to the PV, so that the PV cannot disappear before its volume
+    /// is deleted.
     AddFinalizer,
-    /// Remove the finalizer, because the reclaim policy keeps the volume when the PV is deleted.
+    /// Remove the provisioner's finalizer from the PV, because the PV's reclaim policy says to keep
+    /// the volume.
     RemoveFinalizer,
     /// Delete the volume in the driver, and then delete the PV.
     DeleteVolume,
-    /// Add this node's ownership labels, so that the PV appears when the node lists its PVs.
+    /// Label the PV with the names of the driver and of this node, so that the node can list its
+    /// own PVs with a label selector.
     AddOwnershipLabels,
 }
 
-/// Decides the next action for a PV. A PV that this process may not delete needs no action.
+/// Decides whether to delete a PV's volume, to update the PV's finalizer or labels, or to do
+/// nothing. A PV that belongs to another provisioner or node is never changed.
 fn next_step(pv: &PersistentVolume, driver: &DriverInfo, uses_finalizer: bool) -> DeletionStep {
     let Some(spec) = &pv.spec else { return DeletionStep::Nothing };
     let Some(status) = &pv.status else { return DeletionStep::Nothing };
@@ -133,9 +141,10 @@ fn next_step(pv: &PersistentVolume, driver: &DriverInfo, uses_finalizer: bool) -
     }
 }
 
-/// Returns whether some node has added its ownership labels to this very PV object.
+/// Returns whether a node's provisioner has labelled a PV as its own since the PV was created.
 ///
-/// A PV that was deleted and created again has the labels of the earlier object, but a new UID.
+/// Labels that were copied from an earlier PV, for example from a backup, do not count. They are
+/// detected because the UID that was saved with them differs from the PV's UID.
 fn is_labelled_since_creation(pv: &PersistentVolume) -> bool {
     let labelled_uid = pv.annotations().get(LABELLED_UID_ANNOTATION);
     pv.labels().contains_key(DRIVER_NAME_LABEL)
@@ -204,7 +213,8 @@ impl Reconciler for DeletionReconciler {
 impl DeletionReconciler {
     /// Calls DeleteVolume for the volume of a released PV.
     ///
-    /// If another PV needs the volume, this emits a warning and succeeds without the call.
+    /// If another PV refers to the same volume and still needs it, this function skips the call,
+    /// emits a warning event, and succeeds.
     async fn delete_in_driver(&self, pv: &PersistentVolume) -> Result<(), ReconcileError> {
         let ControllerContext {
             client,
@@ -272,9 +282,11 @@ impl DeletionReconciler {
         Ok(())
     }
 
-    /// Returns the name of a PV that still needs a volume, or through which the volume is attached.
+    /// Returns the name of a PV that prevents the deletion of a volume, or None if there is no such
+    /// PV. A PV of that volume prevents the deletion if it has a VolumeAttachment, is not released,
+    /// or has a reclaim policy other than `Delete`.
     ///
-    /// Returns a conflict while the watch lists the PVs.
+    /// Fails with `ReconcileError::Conflict` until the initial list of all PVs is complete.
     async fn find_pv_using_volume(
         &self,
         volume_id: &str,
@@ -295,7 +307,8 @@ impl DeletionReconciler {
         Ok(None)
     }
 
-    /// Returns whether a PV has a VolumeAttachment. Always false if the driver does not attach.
+    /// Returns whether a PV has a VolumeAttachment. Always returns false if the driver does not
+    /// support ControllerPublishVolume.
     async fn is_attached(&self, pv: &PersistentVolume) -> Result<bool, ReconcileError> {
         let Some(attached_pvs) = &self.attached_pvs else { return Ok(false) };
         attached_pvs.is_attached_now(&self.context.client, pv).await
@@ -327,9 +340,10 @@ impl DeletionReconciler {
     }
 }
 
-/// Returns whether a PV changed its phase less than [`UNMOUNT_GRACE_PERIOD`] before or after `now`.
+/// Returns whether a PV was released only a moment ago: its last phase change is within
+/// [`UNMOUNT_GRACE_PERIOD`] of `now`.
 ///
-/// The time can be in the future if the clock of the API server is ahead.
+/// The phase change can be later than `now` if the clock of the API server is ahead.
 fn was_just_released(pv: &PersistentVolume, now: Timestamp) -> bool {
     let status = pv.status.as_ref();
     let released_at = status.and_then(|status| status.last_phase_transition_time.as_ref());
@@ -343,8 +357,8 @@ mod tests {
     use super::*;
     use crate::api::well_known_names::PROVISIONED_BY_ANNOTATION;
 
-    /// Returns the next step for an example PV on this node, with the given phase and reclaim
-    /// policy, after `change` has edited the PV.
+    /// Builds an example PV with the given phase and reclaim policy, lets `change` edit its JSON,
+    /// and returns the action that the provisioner chooses for that PV.
     fn next_step_for(phase: &str, policy: &str, change: impl FnOnce(&mut Value)) -> DeletionStep {
         let driver = DriverInfo::example();
         let mut pv = json!({

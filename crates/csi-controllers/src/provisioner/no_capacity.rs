@@ -5,8 +5,9 @@
 //! provisioner.
 //!
 //! One node reports the driver's reason in an event. That node may be down, so two more nodes
-//! report after two and four minutes. The reporting nodes are the nodes of the first three
-//! CSIStorageCapacity objects of the StorageClass. external-provisioner emits no such event.
+//! report after two and four minutes. These "reporting nodes" are the nodes of the first three
+//! CSIStorageCapacity objects of the StorageClass. A node's "rank" is its position among them.
+//! external-provisioner emits no such event.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,20 +36,27 @@ use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DRIVER_NAME_LABEL;
 
-/// How long a PVC waits before the first report. By then, most PVCs have a selected node, and a new
-/// StorageClass has its CSIStorageCapacity objects. A node's rank is cached for the same time.
-const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// The number of nodes that report on a PVC. They report one after another, because some of them
-/// may be down.
-const REPORTING_NODES: u32 = 3;
-/// The delay between the reports of two consecutive reporting nodes.
-const DELAY_PER_REPORTING_NODE: Duration = Duration::from_secs(2 * 60);
-/// The largest number of waiting PVCs that a node tracks. Further PVCs get no explanation.
+/// How long a PVC must have waited for the scheduler before it gets a warning that no node has
+/// capacity. By then, most PVCs have a selected node, and a new StorageClass has its
+/// CSIStorageCapacity objects.
 ///
-/// The limit is needed because all waiting PVCs may belong to other drivers.
+/// The choice of the nodes that emit the warning is cached for the same time.
+const REPORT_DELAY: Duration = Duration::from_secs(10);
+/// The number of nodes that emit a warning event for a PVC for which no node has capacity. More
+/// than one node is used, because a node may be down.
+const REPORTING_NODES: u32 = 3;
+/// The delay between the warning events that different nodes emit for the same PVC, when no node
+/// has capacity for that PVC.
+const DELAY_PER_REPORTING_NODE: Duration = Duration::from_secs(2 * 60);
+/// The largest number of PVCs without a selected node that a node's provisioner keeps in memory.
+/// Any further PVCs get no warning event about missing capacity.
+///
+/// The limit is needed because a cluster can have many of these PVCs, and they may all belong to
+/// other drivers.
 const MAX_TRACKED_PVCS: usize = 200;
 
-/// Starts to report missing capacity, if this process runs on a node and publishes its capacity.
+/// Starts the reconciler that emits a warning event for each PVC for which no node has capacity.
+/// Does nothing unless this process manages one node's local volumes and publishes their capacity.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -82,16 +90,19 @@ struct NoCapacityReporter {
     context: ControllerContext,
     node_name: String,
     classes: StorageClassCache,
-    /// The PVCs that wait for the scheduler, each with the name of its StorageClass.
+    /// The PVCs for which the scheduler has not selected a node yet, each with the name of its
+    /// StorageClass.
     waiting_pvcs: Mutex<HashMap<ObjectId, String>>,
-    /// The latest result of [`Self::reporting_rank`] for each StorageClass, with the time when it
-    /// was computed. All PVCs of a StorageClass share the result.
+    /// A cache of this node's position among the nodes that warn about a StorageClass without
+    /// capacity, by StorageClass name. Each entry has the time when it was computed, and the
+    /// position from 0, or None if this node emits no warning.
     ranks: PriorityMutex<HashMap<String, (Instant, Option<u32>)>>,
 }
 
 /// The warning that this node will emit for the PVCs of a StorageClass without capacity.
 struct NoCapacityReport {
-    /// The number of nodes that report before this node.
+    /// The number of other nodes that emit the warning about missing capacity before this node
+    /// does.
     rank: u32,
     message: String,
 }
@@ -131,7 +142,9 @@ impl Reconciler for NoCapacityReporter {
 }
 
 impl NoCapacityReporter {
-    /// Updates the waiting PVCs after a watch event, and returns whether the PVC may need a report.
+    /// Updates the set of PVCs that wait for the scheduler, after a watch event for one PVC.
+    /// Returns whether that PVC is now in the set, and so may need a warning about missing
+    /// capacity.
     fn track_pvc(&self, pvc: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let id = ObjectId::from_object(pvc);
         let mut waiting_pvcs = self.waiting_pvcs.lock();
@@ -149,7 +162,8 @@ impl NoCapacityReporter {
 
     /// Builds the warning that explains why a StorageClass has no capacity.
     ///
-    /// Returns None if some node may have free space, or if this node is not a reporting node.
+    /// Returns None if some node may have free space, or if this node is not one of the few nodes
+    /// that emit the warning.
     async fn prepare_report(
         &self,
         class_name: &str,
@@ -172,7 +186,10 @@ impl NoCapacityReporter {
         Ok(Some(NoCapacityReport { rank, message }))
     }
 
-    /// Returns this node's [reporting rank](Self::reporting_rank), and reuses a recent result.
+    /// Returns this node's position, counted from 0, among the nodes that warn about a StorageClass
+    /// without capacity. Returns None if this node should emit no warning.
+    ///
+    /// A recent result of [`Self::reporting_rank`] is reused.
     async fn cached_reporting_rank(&self, class_name: &str) -> Result<Option<u32>, ReconcileError> {
         let mut ranks = self.ranks.lock().await;
         ranks.retain(|_, (computed_at, _)| computed_at.elapsed() < REPORT_DELAY);
@@ -184,9 +201,11 @@ impl NoCapacityReporter {
         Ok(rank)
     }
 
-    /// Returns the position of this node among the nodes that report on a StorageClass, from 0.
+    /// Returns this node's position, counted from 0, among the nodes that warn about a StorageClass
+    /// without capacity. These are the nodes of the first few CSIStorageCapacity objects of the
+    /// StorageClass.
     ///
-    /// Returns None if this node is not a reporting node, or if some node has free space.
+    /// Returns None if this node is not one of those nodes, or if some node has free space.
     async fn reporting_rank(&self, class_name: &str) -> Result<Option<u32>, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
         let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());

@@ -40,17 +40,22 @@ use crate::volumes::driver_info::LocalNode;
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::check_allowed_topologies;
 
-/// The mean time between the time slots of two nodes. A change to a PVC has to reach the watches of
-/// all nodes in much less time.
+/// The average delay between the attempts of two nodes to select themselves for the same PVC. The
+/// delay lets the other nodes see the first node's change before they send their own requests.
 const NODE_SLOT_INTERVAL: Duration = Duration::from_millis(200);
-/// The longest backoff before a node that could not take a PVC checks its free space again.
+/// The longest time that a node waits before it checks again whether it has enough free space for a
+/// pending PVC.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// How often some node checks that the selected node of a pending PVC still exists.
+/// How often the provisioners check that the selected node of a pending PVC still exists. This is
+/// the average interval for the whole cluster: the nodes take turns, so each node checks less
+/// often.
 const SELECTED_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often some node checks that the node that emits the warnings for a PVC still exists.
+/// How often the provisioners check that the node that emits the warning events for a PVC still
+/// exists. This is the average interval for the whole cluster: each node checks less often.
 const REPORTER_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// Starts the reconciler that assigns PVCs to nodes, if this process runs on a node.
+/// Starts the reconciler that assigns PVCs to nodes, if this process manages the local volumes of
+/// one node.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -74,15 +79,16 @@ pub(super) fn start(
     }));
 }
 
-/// The reconciler that selects this node for unassigned PVCs, and checks the nodes of other PVCs.
+/// The reconciler that sets this node as the selected node of PVCs with immediate binding. It also
+/// removes the selected node from PVCs whose node no longer exists or no longer runs the driver.
 struct NodeAssignmentReconciler {
     context: ControllerContext,
     node: LocalNode,
     classes: StorageClassCache,
     node_count: NodeCount,
-    /// The pending PVCs of this driver, as the watch has shown them.
+    /// The pending PVCs of this driver. A watch of PVCs keeps the map up to date.
     pending_pvcs: Mutex<HashMap<ObjectId, PendingPvc>>,
-    /// The guard that logs a missing RBAC permission to read nodes only once.
+    /// Ensures that the warning about a missing RBAC permission to read nodes is logged only once.
     forbidden_warning: Once,
 }
 
@@ -92,14 +98,17 @@ struct PendingPvc {
     class_name: String,
     size_bytes: i64,
     selected_node: Option<String>,
-    /// The node that emits the warnings for the PVC while no node can provision it.
+    /// The name of the node that emits the warning events while no node can provision the PVC. Only
+    /// one node does this, to avoid duplicate events.
     reporter: Option<String>,
-    /// This node's random time slot for the PVC, as a fraction of a round from 0 to 1.
+    /// A random number from 0 to 1 that scales how long this node waits before it acts on the PVC.
+    /// It keeps the nodes from all sending their requests at the same time.
     slot: f64,
-    /// The number of times that this node was selected for the PVC and then lost the selection.
+    /// The number of times that this node was the PVC's selected node and was then removed or
+    /// replaced, for example because CreateVolume found no free space.
     failed_selections: u32,
-    /// Whether the last check was the first to find the selected node unusable. If the next check
-    /// finds the same, the PVC is rescheduled without a grace period.
+    /// Whether the previous check newly found that the PVC's selected node is gone or does not run
+    /// the driver. If the next check finds this too, the PVC goes back to the scheduler at once.
     node_was_unusable: bool,
 }
 
@@ -128,9 +137,10 @@ impl Reconciler for NodeAssignmentReconciler {
 }
 
 impl NodeAssignmentReconciler {
-    /// Updates the pending PVCs after a watch event.
+    /// Updates the in-memory map of pending PVCs after a watch event for one PVC.
     ///
-    /// Returns whether the PVC needs work: it is pending, and has no selected node or another node.
+    /// Returns true if the PVC is a pending PVC of this driver, and its selected node is either
+    /// unset or another node.
     fn track_pvc(&self, pvc: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let id = ObjectId::from_object(pvc);
         let mut pending_pvcs = self.pending_pvcs.lock();
@@ -159,7 +169,8 @@ impl NodeAssignmentReconciler {
         owner != ObjectOwner::ThisProcess
     }
 
-    /// Waits for this node's time slot, and then selects this node for a PVC that has no node.
+    /// Sets this node as the selected node of a PVC that has none. A random delay comes first, so
+    /// that the nodes do not all try at the same time.
     ///
     /// Does nothing if the scheduler will select the node. Fails if this node cannot provision the
     /// volume.
@@ -200,8 +211,10 @@ impl NodeAssignmentReconciler {
         Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
     }
 
-    /// Makes this node the one that emits the warnings for a PVC, unless another working node
-    /// already has that role. Returns whether this node is the reporter.
+    /// Tries to make this node the only node that emits warning events for a PVC that no node can
+    /// provision. The choice is stored in an annotation of the PVC.
+    ///
+    /// Returns false if another node already has this role and may still be running.
     async fn try_become_reporter(
         &self,
         id: &ObjectId,
@@ -237,10 +250,12 @@ impl NodeAssignmentReconciler {
         .await
     }
 
-    /// Returns whether this node should select itself for a PVC.
+    /// Returns whether this node should set itself as the selected node of a PVC, and so provision
+    /// the volume.
     ///
-    /// Returns false if the nodes do not select themselves for the PVC's StorageClass. Fails with
-    /// the reason if this node cannot provision the volume, for example for lack of free space.
+    /// Returns false if the StorageClass does not have immediate binding, or if
+    /// `--node-deployment-immediate-binding` is off. Fails with the reason if this node cannot
+    /// provision the volume, for example for lack of free space.
     async fn can_provision_here(&self, pvc: &PendingPvc) -> Result<bool, ReconcileError> {
         let ControllerContext { driver, driver_client, config, driver_watch, .. } = &self.context;
         let classes = self.classes.list().await?;
@@ -265,8 +280,8 @@ impl NodeAssignmentReconciler {
         Ok(true)
     }
 
-    /// Checks the other node that is selected for a PVC, and reschedules the PVC if no provisioner
-    /// will ever run on that node.
+    /// Checks that the selected node of a PVC, which is not this node, still exists and runs the
+    /// driver. If it does not, removes the selected node from the PVC so that a new node is chosen.
     async fn check_selected_node(
         &self,
         id: &ObjectId,
@@ -306,7 +321,8 @@ impl NodeAssignmentReconciler {
         }
     }
 
-    /// Reads a PVC from the API server. If the PVC is gone, stops tracking it and fails.
+    /// Checks with the API server that a PVC still exists. If the PVC is gone, removes it from the
+    /// in-memory map of pending PVCs and returns an error.
     ///
     /// The read is needed because an interrupted watch can miss the deletion of a PVC.
     async fn forget_if_deleted(&self, id: &ObjectId) -> Result<(), ReconcileError> {

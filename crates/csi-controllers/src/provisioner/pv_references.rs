@@ -1,6 +1,6 @@
 //! Finds all PVs that refer to one volume, so that a volume that is still needed is not deleted.
 //!
-//! A volume can have several PVs, because an operator can write a PV for an existing volume.
+//! A volume can have several PVs, because an administrator can write a PV for an existing volume.
 //! [`PvReferenceIndex`] follows the watch, and shows without a request that a released PV is the
 //! only PV of its volume. In every other case, the caller uses [`list_pvs_of_volume`].
 
@@ -25,32 +25,38 @@ use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 
 /// An index of how many PVs refer to each volume, so that an ordinary deletion does not need to
-/// list all PVs. Clones share the same index.
+/// list all PVs. Cloning this value does not copy the index.
 #[derive(Clone, Default)]
 pub(super) struct PvReferenceIndex(Arc<Mutex<PvReferenceState>>);
 
-/// The contents of a [`PvReferenceIndex`]. Names and IDs are stored as hashes.
+/// The data of the in-memory index that counts how many PVs refer to each volume. PV names and
+/// volume IDs are stored as hashes.
 #[derive(Default)]
 struct PvReferenceState {
-    /// The PVs that this process may manage, by the hash of the PV's name.
+    /// The PVs whose volumes may belong to this driver and node, by the hash of the PV's name.
     pvs: HashMap<u64, IndexedPv>,
-    /// The number of PVs that refer to each disk, by the hash of the disk's [`disk_key`].
+    /// The number of PVs that refer to each volume, by the hash of the [normalized volume
+    /// ID](disk_key).
     pv_counts: HashMap<u64, u32>,
-    /// Whether the watch is listing all PVs, so that the index is incomplete.
+    /// Whether the watch of PVs is still receiving its initial list, so that some PVs may be
+    /// missing from the index.
     is_listing: bool,
 }
 
-/// The entry for one PV in a [`PvReferenceIndex`].
+/// The data that the provisioner keeps in memory about one PV: which volume the PV refers to, and
+/// whether the PV still needs that volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct IndexedPv {
-    /// The hash of the [`disk_key`] of the PV's volume.
+    /// The hash of the PV's [normalized volume ID](disk_key).
     disk_hash: u64,
-    /// Whether the PV still [needs its volume](pv_needs_volume).
+    /// Whether the PV's volume must be kept. False only for a released PV with the reclaim policy
+    /// `Delete`.
     needs_volume: bool,
 }
 
 impl PvReferenceState {
-    /// Replaces the entry for a PV, or removes the entry if `new_entry` is None.
+    /// Adds or replaces a PV in the index, and updates the number of PVs that refer to each volume.
+    /// Removes the PV if `new_entry` is None.
     fn set_pv(&mut self, name_hash: u64, new_entry: Option<IndexedPv>) {
         if let Some(old_entry) = self.pvs.remove(&name_hash)
             && let Some(count) = self.pv_counts.remove(&old_entry.disk_hash)
@@ -66,7 +72,8 @@ impl PvReferenceState {
 }
 
 impl PvReferenceIndex {
-    /// Creates an index that the watch of PVs keeps up to date.
+    /// Creates an index of how many PVs refer to each volume. The watch of PVs keeps the index up
+    /// to date.
     pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
         let index = Self::default();
         let state = Arc::clone(&index.0);
@@ -91,16 +98,17 @@ impl PvReferenceIndex {
         index
     }
 
-    /// Returns whether the watch is listing all PVs, so that the index is incomplete.
+    /// Returns whether the watch of PVs is still receiving its initial list, so that some PVs may
+    /// be missing from the index.
     pub(super) fn is_listing(&self) -> bool {
         self.0.lock().is_listing
     }
 
-    /// Returns whether another PV may refer to the volume of a released PV, or None while the watch
-    /// lists the PVs.
+    /// Returns whether a second PV may refer to the volume of a released PV. Returns None until the
+    /// initial list of all PVs is complete.
     ///
-    /// The result is false only if the watch has shown the PV's release. The watch has then also
-    /// shown every PV that was written before the release.
+    /// The result is `Some(false)` only if the index already shows the PV as released. Watch events
+    /// arrive in order, so the index then also has every PV that was created before the release.
     pub(super) fn may_be_shared(
         &self,
         driver: &DriverInfo,
@@ -170,8 +178,8 @@ fn managed_volume_id<'a>(pv: &'a PersistentVolume, driver: &DriverInfo) -> Optio
 
 /// Returns whether a PV refers to the volume with the given ID.
 ///
-/// The comparison is stricter than with [`disk_key`] alone, because a false match would hide a
-/// leaked volume.
+/// Different spellings of one ID match, as with [`disk_key`]. But the handle in a GCE CSI PV must
+/// match exactly, because disks in different zones can have the same name.
 pub(super) fn pv_refers_to_volume(
     driver: &DriverInfo,
     pv: &PersistentVolume,
@@ -188,7 +196,8 @@ pub(super) fn pv_refers_to_volume(
 
 /// Normalizes a volume ID, so that all IDs that may mean the same disk give the same key.
 ///
-/// A false match is safe: it prevents a deletion, so it only leaks the disk.
+/// Two different disks may get the same key. That is safe, because a matching key only prevents the
+/// deletion of a volume.
 fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
     match InTreePlugin::from_driver_name(&driver.name) {
         // Only the disk name is compared, because an in-tree PV has no project and perhaps no zone.

@@ -50,11 +50,13 @@ use crate::volumes::driver_info::{DriverInfo, ManagedScope};
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::{AccessibilityRequirements, NodeLocationCache, TopologyRequest};
 
-/// How long a PVC that went back to the scheduler still counts as failing. The time is limited
-/// because the PVC's pod may have been deleted.
+/// How long the failed CreateVolume calls of a PVC still count as a sign of a storage outage, after
+/// the PVC was sent back to the scheduler. The time is limited because the PVC's pod may have been
+/// deleted, and then no further call follows.
 const RESCHEDULING_TIME: Duration = Duration::from_secs(10 * 60);
 
-/// Starts the reconciler that creates volumes, and queues the unfinished and the pending PVCs.
+/// Starts the reconciler that creates volumes. Its work queue gets all pending PVCs, and all PVCs
+/// with a CreateVolume call whose outcome is still unknown.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -84,8 +86,8 @@ pub(super) fn start(
     wake_pvcs_on_class_change(context, watches, queue);
 }
 
-/// Starts a reconciler that works only on the unfinished volumes whose PVC was deleted without ever
-/// being bound.
+/// Starts a reconciler that only completes CreateVolume calls whose outcome is unknown and whose
+/// PVC was deleted before it was bound. Each volume gets a PV, so that it is then deleted normally.
 pub(super) fn finish_orphans(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -107,8 +109,10 @@ pub(super) fn finish_orphans(
     }
 }
 
-/// Adds a listener to the watch of PVCs that queues each PVC that needs a volume, and records what
-/// happens to the PVCs of unfinished volumes.
+/// Adds a listener to the watch of PVCs that puts each PVC that needs a volume into the work queue.
+///
+/// If a PVC has a CreateVolume call whose outcome is unknown, the listener also records in
+/// `unfinished` when that PVC is bound or deleted.
 fn queue_changed_pvcs(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -134,9 +138,10 @@ fn queue_changed_pvcs(
     }));
 }
 
-/// Adds a listener that wakes all queued PVCs when a StorageClass of the driver changes.
+/// Adds a watch listener that makes the work queue check all its PVCs again when a StorageClass of
+/// the driver is created, changed or deleted.
 ///
-/// A PVC may wait for its StorageClass to be created or corrected, or may lose its StorageClass.
+/// A PVC may be failing only because its StorageClass was missing or wrong.
 fn wake_pvcs_on_class_change(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -159,10 +164,11 @@ struct PvcReconciler {
     classes: StorageClassCache,
     locations: Arc<NodeLocationCache>,
     protection: Arc<SourceProtection>,
-    /// The pending PVCs from the watch, which save a read in the first attempt. The cache stays
-    /// empty on a node.
+    /// A cache of the pending PVCs. A watch fills the cache, so that the first attempt does not
+    /// have to read the PVC from the API server. A provisioner of one node's local volumes leaves
+    /// it empty.
     pvc_cache: Arc<Mutex<ObjectCache<PersistentVolumeClaim>>>,
-    /// The names of this process's PVs whose phase is not `Bound`.
+    /// The names of the PVs that this process manages and whose phase is not `Bound`.
     unbound_pvs: WatchIndex<()>,
 }
 
@@ -177,7 +183,8 @@ fn needs_volume(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
 enum ProvisioningStep {
     /// Wait until the scheduler has selected a node for the PVC.
     WaitForScheduler,
-    /// Wait for a volume populator, which fills the volume from an object of the named kind.
+    /// Wait until a volume populator provides the volume. The string is the `kind` of the PVC's
+    /// data source.
     WaitForPopulator(String),
     /// Call CreateVolume.
     Create,
@@ -286,8 +293,9 @@ impl PvcReconciler {
         }));
     }
 
-    /// Returns a PVC from the cache or the API server, if this process has to create its volume and
-    /// its PV does not exist yet.
+    /// Returns the PVC with the given ID, from `cached_pvc` or else from the API server. Returns
+    /// None if this process does not have to create a volume for the PVC, or if its PV already
+    /// exists.
     async fn pvc_to_provision(
         &self,
         id: &ObjectId,
@@ -314,11 +322,12 @@ impl PvcReconciler {
         Ok(Some(pvc))
     }
 
-    /// Makes all later attempts read a PVC from the API server, because the PVC may have a volume.
+    /// Stops using the cache for a PVC whose volume may already exist. From now on, that PVC is
+    /// always read from the API server.
     ///
-    /// A late watch can still show the PVC as pending after its PV was deleted. Another
-    /// CreateVolume would then create a second volume, or give a retained volume a new PV that
-    /// deletes the volume.
+    /// The cache can be outdated, and show the PVC as pending even after its PV was deleted.
+    /// Calling CreateVolume again would then create a second volume, or would give a retained
+    /// volume a new PV whose release deletes the volume.
     fn bypass_cache(&self, id: &ObjectId) {
         // On a node, no watch fills or clears the cache.
         if self.context.driver.local_node().is_none() {
@@ -327,7 +336,7 @@ impl PvcReconciler {
     }
 
     /// Creates the volume and the PV for a PVC, unless the PVC has to wait for the scheduler or a
-    /// populator. Returns whether a volume was created.
+    /// volume populator. Returns whether a volume was created.
     async fn provision(
         &self,
         pvc: Box<PersistentVolumeClaim>,
@@ -359,8 +368,8 @@ impl PvcReconciler {
         }
     }
 
-    /// Builds the complete request for a PVC. This reads the topology of the nodes, the
-    /// VolumeAttributesClass and the data source.
+    /// Collects all inputs for the CreateVolume call of a PVC. This reads the topology of the
+    /// nodes, and the PVC's VolumeAttributesClass and data source.
     async fn build_request(
         &self,
         mut pvc: Box<PersistentVolumeClaim>,
@@ -399,10 +408,11 @@ impl PvcReconciler {
         Ok(ProvisioningRequest { topology, attributes, source, ..request })
     }
 
-    /// Chooses the topology requirements for a volume, if this process manages the whole cluster
-    /// and the driver has a topology.
+    /// Chooses the topology requirements for a CreateVolume call. Returns None if the driver has no
+    /// topology, or if this process manages only one node's local volumes.
     ///
-    /// If the PVC's selected node will never have a topology, the PVC goes back to the scheduler.
+    /// If the PVC's selected node is gone or does not run the driver, this function removes the
+    /// selected node from the PVC, so that the scheduler chooses again, and fails.
     async fn choose_topology(
         &self,
         request: &ProvisioningRequest,

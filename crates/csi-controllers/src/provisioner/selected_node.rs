@@ -14,16 +14,16 @@ use crate::api::objects::Api;
 use crate::api::well_known_names::{BIND_COMPLETED_ANNOTATION, SELECTED_NODE_ANNOTATION};
 use crate::runtime::context::ControllerContext;
 
-/// The PVC annotation that names the one node that emits warnings while no node can provision the
-/// PVC.
+/// The PVC annotation that says which node emits the warning events while no node can provision the
+/// PVC. Only one node does this, to avoid duplicate events.
 pub(super) const REPORTER_ANNOTATION: &str = "csi-identity/unplaced-reporter";
 /// How long the driver may take to start and register on a new node.
 pub(super) const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(3 * 60);
 
 /// Returns the reason why a node will never provision a PVC, or None if the node still can.
 ///
-/// An unregistered driver counts as a reason only after the PVC has `waited` for the
-/// [`REGISTRATION_GRACE_PERIOD`].
+/// `waited` is how long the PVC has waited for this node. A driver that is not registered on the
+/// node counts as a reason only once `waited` has reached [`REGISTRATION_GRACE_PERIOD`].
 pub(super) async fn why_node_is_unusable(
     context: &ControllerContext,
     node: &str,
@@ -65,7 +65,8 @@ pub(super) async fn change_selected_node(
 
 /// Removes the selected node from a PVC, so that the scheduler selects another node.
 ///
-/// Returns the error for the user, which is `reason` with a note about the rescheduling.
+/// Always returns an error to show in the PVC's events. Its message is `reason`, followed by a note
+/// on whether the selected node could be removed.
 pub(super) async fn reschedule_pvc(
     client: &Client,
     pvc_id: &ObjectId,

@@ -1,8 +1,8 @@
 //! Keeps a finalizer on each PVC or VolumeSnapshot while a clone or restore needs it as its source.
 //!
-//! Each CreateVolume request begins and ends here, so that the finalizer and the record of
-//! unfinished volumes change together. The finalizer is added before the call. It is removed when
-//! the last request for that source ends.
+//! Each CreateVolume request is saved and forgotten here, so that the finalizer and the saved
+//! requests ([`UnfinishedVolumes`]) change together. The finalizer is added before the call. It is
+//! removed when the last request for that source is forgotten.
 //!
 //! A finalizer stays behind if this process or external-provisioner stops during a request. A queue
 //! therefore cleans up each source PVC that is being deleted, and a periodic sweep cleans up the
@@ -39,39 +39,47 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
-/// How often a cluster-wide provisioner lists all VolumeSnapshots to remove unused finalizers.
-/// VolumeSnapshots are not watched.
+/// How often a cluster-wide provisioner lists all VolumeSnapshots, to remove its finalizer from
+/// each VolumeSnapshot that is no longer being restored.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// How often a provisioner on a node lists all VolumeSnapshots to remove unused finalizers.
+/// How often the provisioner of one node's local volumes lists all VolumeSnapshots, to remove its
+/// finalizer from each VolumeSnapshot that is no longer being restored.
 const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
-/// How often a source PVC that is being deleted checks whether clones still need it.
+/// How often the provisioner checks whether a PVC that is being deleted is still needed as the
+/// source of a clone.
 const CLONE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The manager of the finalizers that protect the sources of clones and restores. It also records
-/// the beginning and end of each CreateVolume request.
+/// Keeps a finalizer on each PVC or VolumeSnapshot while a new volume is cloned or restored from
+/// it. This type also saves each CreateVolume request until its outcome is known, because the saved
+/// requests show which finalizers are still needed.
 pub(super) struct SourceProtection {
     context: ControllerContext,
     unfinished: UnfinishedVolumes,
-    /// Whether this replica is the leader. Only the leader knows which clones and restores are
-    /// running, so no other replica changes a finalizer when a request begins or ends.
+    /// Whether this replica is the leader. Only the leader adds and removes finalizers on the
+    /// sources of clones and restores, because only the leader knows about all running CreateVolume
+    /// calls.
     is_leader: bool,
-    /// The locks for the sources, chosen by a hash of the source's name. A lock is held from the
-    /// check whether the source is needed until the finalizer is written.
+    /// The locks that serialize changes to the finalizer of a PVC or VolumeSnapshot that is being
+    /// cloned or restored. A hash of the object's namespace and name selects the lock.
     source_locks: [PriorityMutex<()>; 16],
-    /// The guard that logs a missing RBAC permission for VolumeSnapshots only once.
+    /// Ensures that the warning about a missing RBAC permission for VolumeSnapshots is logged only
+    /// once.
     forbidden_warning: Once,
 }
 
-/// The result of searching a namespace for the PVCs that need a source.
+/// The result of searching a namespace for the PVCs that are to be cloned or restored from one PVC
+/// or VolumeSnapshot.
 struct SourceUsers {
-    /// The pending PVCs that wait for a clone or restore of the source.
+    /// The pending PVCs that name a given PVC or VolumeSnapshot as their data source.
     pending_pvcs: Vec<ObjectId>,
-    /// Whether a PVC with the source's name exists, and this process
-    /// [cleans up its finalizer](cleans_up_finalizer_of).
+    /// Whether the source PVC of a clone exists, and this process [is
+    /// responsible](cleans_up_finalizer_of) for removing its cloning-protection finalizer when that
+    /// PVC is deleted.
     has_finalizer_cleanup: bool,
 }
 
-/// Creates the leader's source protection, and starts the cleanup of leftover finalizers.
+/// Creates the leader's [`SourceProtection`], which keeps finalizers on the sources of clones and
+/// restores. Also starts the tasks that remove those finalizers once they are no longer needed.
 pub(super) fn start(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -84,7 +92,8 @@ pub(super) fn start(
     protection
 }
 
-/// Starts the queue that removes the clone finalizer from PVCs that are being deleted.
+/// Starts the work queue that removes the cloning-protection finalizer from a PVC that is being
+/// deleted, once no clone needs that PVC.
 fn start_pvc_cleanup(protection: &Arc<SourceProtection>, watches: &mut SharedWatches) {
     let queue = WorkQueue::start(&protection.context, watches, Arc::clone(protection));
     let driver = Arc::clone(&protection.context.driver);
@@ -106,7 +115,8 @@ fn start_pvc_cleanup(protection: &Arc<SourceProtection>, watches: &mut SharedWat
     }));
 }
 
-/// Starts the task that periodically removes unused restore finalizers from VolumeSnapshots.
+/// Starts the task that periodically removes the provisioner's finalizer from each VolumeSnapshot
+/// that is no longer being restored.
 fn start_snapshot_sweep(protection: &Arc<SourceProtection>, watches: &mut SharedWatches) {
     let ControllerContext { driver, config, .. } = &protection.context;
     let default_interval =
@@ -130,14 +140,16 @@ fn start_snapshot_sweep(protection: &Arc<SourceProtection>, watches: &mut Shared
     });
 }
 
-/// Returns whether a PVC is being deleted and has a clone finalizer that this process must remove.
+/// Returns whether a PVC is being deleted and still has the cloning-protection finalizer, which
+/// this process is responsible for removing.
 fn is_blocked_by_clone_finalizer(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     pvc.metadata.deletion_timestamp.is_some()
         && pvc.finalizers().iter().any(|name| name == CLONE_FINALIZER)
         && cleans_up_finalizer_of(pvc, driver)
 }
 
-/// Returns whether this process removes a leftover clone finalizer when the PVC is deleted.
+/// Returns whether this process is responsible for removing the cloning-protection finalizer from a
+/// PVC when that PVC is deleted. Returns false for a PVC of another driver or another node.
 fn cleans_up_finalizer_of(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     matches!(
         driver.owner_of_pvc(pvc),
@@ -169,7 +181,8 @@ impl Reconciler for SourceProtection {
 }
 
 impl SourceProtection {
-    /// Creates the source protection without starting its cleanup tasks.
+    /// Creates the object that keeps finalizers on the sources of clones and restores. The
+    /// background tasks that remove leftover finalizers are not started.
     pub(super) fn new(
         context: &ControllerContext,
         unfinished: &UnfinishedVolumes,
@@ -185,7 +198,8 @@ impl SourceProtection {
         })
     }
 
-    /// Records a request as unfinished, and adds the finalizer to its source.
+    /// Saves a CreateVolume request until its outcome is known. For a clone or restore, also adds a
+    /// finalizer to the source PVC or VolumeSnapshot.
     ///
     /// This must succeed before CreateVolume is called.
     pub(super) async fn begin_request(
@@ -207,8 +221,9 @@ impl SourceProtection {
         result
     }
 
-    /// Ends a request whose PVC has its volume or needs none, and releases the source if no other
-    /// PVC needs it.
+    /// Forgets a saved CreateVolume request, because its PVC has a volume now or no longer needs
+    /// one. For a clone or restore, also removes the source's finalizer unless another PVC needs
+    /// it.
     pub(super) async fn finish_request(
         &self,
         request: &ProvisioningRequest,
@@ -217,7 +232,8 @@ impl SourceProtection {
         self.end_request(request, is_pvc_done).await
     }
 
-    /// Ends a request that has certainly left no volume. The PVC may still be retried.
+    /// Forgets a saved CreateVolume request, because its volume certainly does not exist. The
+    /// provisioner may later make a new request for the same PVC.
     pub(super) async fn abandon_request(
         &self,
         request: &ProvisioningRequest,
@@ -226,7 +242,9 @@ impl SourceProtection {
         self.end_request(request, is_pvc_done).await
     }
 
-    /// Stops protecting the source of a request, although the request stays unfinished.
+    /// Removes the finalizer from the source of a clone or restore whose CreateVolume outcome is
+    /// still unknown, unless another PVC needs that source. The request stays saved for later
+    /// retries.
     pub(super) async fn unprotect_source(
         &self,
         mut request: ProvisioningRequest,
@@ -240,8 +258,11 @@ impl SourceProtection {
         Ok(())
     }
 
-    /// Removes the finalizer from a request's source unless the source is still needed, and then
-    /// removes the request from the unfinished volumes.
+    /// Forgets a saved CreateVolume request. For a clone or restore, first removes the finalizer
+    /// from the source PVC or VolumeSnapshot, unless the source is still needed.
+    ///
+    /// `is_pvc_done` is false if the request's PVC will be retried, and so may still need the
+    /// source.
     async fn end_request(
         &self,
         request: &ProvisioningRequest,
@@ -273,7 +294,8 @@ impl SourceProtection {
         Ok(())
     }
 
-    /// Removes the restore finalizer from all VolumeSnapshots that no restore needs.
+    /// Removes the provisioner's finalizer from each VolumeSnapshot from which no PVC is being
+    /// restored.
     async fn sweep_snapshots(&self) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, events, .. } = &self.context;
         let mut protected_snapshots = Vec::new();
@@ -304,9 +326,11 @@ impl SourceProtection {
         Ok(())
     }
 
-    /// Removes the finalizer from a source that is no longer needed, and returns whether it did.
+    /// Removes the provisioner's finalizer from a PVC or VolumeSnapshot, unless a clone or restore
+    /// still needs that object as its source. Returns false if the object is still needed.
     ///
-    /// A pending PVC needs its source. An unfinished request needs it even if the PVC is gone.
+    /// The source is needed by each pending PVC that names it, and by each CreateVolume call whose
+    /// outcome is unknown, even if the PVC of that call was deleted.
     async fn release_if_unused(
         &self,
         kind: SourceKind,
@@ -327,7 +351,8 @@ impl SourceProtection {
         Ok(true)
     }
 
-    /// Lists the PVCs in a source's namespace, to find the pending PVCs that need the source.
+    /// Finds the pending PVCs that name a given PVC or VolumeSnapshot as their data source, by
+    /// listing all PVCs in its namespace.
     async fn list_source_users(
         &self,
         kind: SourceKind,
@@ -352,7 +377,8 @@ impl SourceProtection {
         Ok(users)
     }
 
-    /// Adds or removes the finalizer of a source, if this replica is the leader.
+    /// Adds or removes the finalizer that keeps a PVC or VolumeSnapshot while it is cloned or
+    /// restored. Does nothing if this replica is not the leader.
     ///
     /// A missing RBAC permission for VolumeSnapshots is only logged. Older Helm charts for
     /// external-provisioner do not grant that permission, and restores work without it.
@@ -374,7 +400,8 @@ impl SourceProtection {
         }
     }
 
-    /// Adds or removes the clone finalizer of a PVC, or the restore finalizer of a VolumeSnapshot.
+    /// Adds (if `is_needed`) or removes the finalizer that keeps a PVC while it is cloned, or a
+    /// VolumeSnapshot while it is restored.
     async fn write_finalizer(
         &self,
         kind: SourceKind,
@@ -404,7 +431,8 @@ impl SourceProtection {
             .call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
     }
 
-    /// Takes the lock for a source PVC or VolumeSnapshot. Different sources can share a lock.
+    /// Takes the lock that guards the finalizer of a PVC or VolumeSnapshot that is cloned or
+    /// restored. The number of locks is fixed, so two objects may use the same lock.
     async fn lock_source(&self, source: &ObjectKey) -> PriorityGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
         self.source_locks[hash as usize % self.source_locks.len()].lock().await

@@ -14,7 +14,8 @@ use crate::runtime::context::ControllerContext;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::driver_info::DriverInfo;
 
-/// The driver's StorageClasses from the watch, with the API server as the fallback.
+/// A cache of the driver's StorageClasses, which a watch keeps up to date. A StorageClass that is
+/// not in the cache is read from the API server.
 #[derive(Clone)]
 pub(super) struct StorageClassCache {
     /// The driver's StorageClasses by name. Their metadata is reduced to the name and the UID.
@@ -24,7 +25,7 @@ pub(super) struct StorageClassCache {
 }
 
 impl StorageClassCache {
-    /// Creates a cache that the watch of StorageClasses keeps up to date.
+    /// Creates a cache of the driver's StorageClasses, which a watch keeps up to date.
     pub(super) fn watch(context: &ControllerContext, watches: &mut SharedWatches) -> Self {
         let cache = Self {
             watched: WatchIndex::default(),
@@ -66,9 +67,10 @@ impl StorageClassCache {
         Ok(Arc::new(class))
     }
 
-    /// Returns whether the watch shows a StorageClass of this driver with the given name.
+    /// Returns whether this driver has a StorageClass with the given name, according to the cache.
     ///
-    /// Returns None instead of false until the watch has listed all StorageClasses.
+    /// Returns None if the name is not found and the initial list of StorageClasses has not arrived
+    /// yet.
     pub(super) fn is_own_class(&self, name: &str) -> Option<bool> {
         if self.watched.any_value(|class| class.metadata.name.as_deref() == Some(name)) {
             return Some(true);
@@ -76,8 +78,8 @@ impl StorageClassCache {
         if self.watched.is_complete() { Some(false) } else { None }
     }
 
-    /// Returns all StorageClasses of the driver. They are read from the API server until the watch
-    /// has listed them.
+    /// Returns all StorageClasses of the driver. They come from the cache, or from the API server
+    /// if the cache has not been filled yet.
     pub(super) async fn list(&self) -> Result<Vec<StorageClass>, ReconcileError> {
         if self.watched.is_complete() {
             return Ok(self.watched.values().into_iter().map(Arc::unwrap_or_clone).collect());

@@ -1,8 +1,8 @@
 //! Records the CreateVolume calls whose outcome is unknown, and what has happened to their PVCs.
 //!
-//! A request is saved before its call, and removed when its volume has a PV, certainly does not
-//! exist, or was reported as a possible leak. With `--state-dir`, each request is also written to
-//! a file, so that it survives a restart.
+//! A request is "unfinished" while it is saved here. It is saved before its call, and removed when
+//! its volume has a PV, certainly does not exist, or was reported as a possible leak. With
+//! `--state-dir`, each request is also written to a file, so that it survives a restart.
 //!
 //! Each request has a [`PvcState`], which decides whether a retry is safe. A new request starts as
 //! `Pending`, and a request from a file as `Unknown`. The state only moves forward, in the order
@@ -24,20 +24,24 @@ use super::create_request::{ProvisioningRequest, is_bound};
 use super::data_source::ResolvedSource;
 use crate::api::object_id::ObjectId;
 
-/// The extension of a state file while it is being written.
+/// The file name extension of a saved CreateVolume request while the file is still being written.
+/// The complete file is renamed to `.json`.
 const TEMPORARY_EXTENSION: &str = "new";
-/// The permissions of a state file. Only the owner may read it, because the parameters and mount
-/// options of a StorageClass can contain passwords.
+/// The permissions of a file that stores a CreateVolume request. Only the owner may read the file,
+/// because the parameters and mount options of a StorageClass can contain passwords.
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
-/// The CreateVolume requests whose outcome is unknown, by PVC. Clones share the same requests.
+/// The CreateVolume requests whose outcome is unknown, by PVC. Cloning this value does not copy the
+/// requests.
 ///
-/// A state file contains the whole request, because the PVC may be gone after a restart.
+/// Each request can also be saved in a file. The file contains the whole request, because the PVC
+/// may no longer exist after a restart.
 #[derive(Clone, Default)]
 pub(super) struct UnfinishedVolumes {
-    /// The directory for the state files. If it is None, the requests are kept only in memory, and
-    /// a restart can leak volumes, as with external-provisioner.
+    /// The directory in which each CreateVolume request is saved until its outcome is known. If it
+    /// is None, the requests are kept only in memory, and a restart during a call can leak the
+    /// volume.
     directory: Option<PathBuf>,
     volumes: Arc<Mutex<HashMap<ObjectId, UnfinishedVolume>>>,
 }
@@ -48,9 +52,9 @@ struct UnfinishedVolume {
     pvc_state: PvcState,
 }
 
-/// The known state of the PVC of an unfinished CreateVolume call.
+/// The last known state of a PVC that has a CreateVolume call whose outcome is unknown.
 ///
-/// The variants are ordered: a later variant replaces an earlier variant, but not the reverse.
+/// The variants are ordered. A new observation can move the state only to a later variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PvcState {
     /// This process has not seen the PVC since a restart or a change of the leader, so the PVC may
@@ -60,12 +64,14 @@ pub(super) enum PvcState {
     Pending,
     /// The PVC was deleted without ever being bound.
     Deleted,
-    /// The PVC is or was bound. An operator may have bound it to this very volume.
+    /// The PVC is bound, or was bound before it was deleted. An administrator may have bound it by
+    /// hand to the volume that is being created.
     Bound,
 }
 
 impl PvcState {
-    /// Returns the state that a PVC shows. `is_gone` says that the watch has reported its removal.
+    /// Classifies a PVC as bound, deleted or pending. `is_gone` is true if the PVC comes from a
+    /// watch event that reports its deletion.
     pub(super) fn from_pvc(pvc: &PersistentVolumeClaim, is_gone: bool) -> Self {
         if is_bound(pvc) {
             Self::Bound
@@ -78,8 +84,10 @@ impl PvcState {
 }
 
 impl UnfinishedVolumes {
-    /// Creates the state directory if necessary, and loads the requests that an earlier process has
-    /// left there. A file that cannot be read is logged and skipped.
+    /// Loads the CreateVolume requests that an earlier process has saved in `directory`, and
+    /// creates the directory if it is missing. A file that cannot be read is logged and skipped.
+    ///
+    /// If `directory` is None, requests are kept only in memory.
     pub(super) fn open(directory: Option<PathBuf>) -> io::Result<Self> {
         let Some(directory) = directory else { return Ok(Self::default()) };
         DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(&directory)?;
@@ -108,51 +116,56 @@ impl UnfinishedVolumes {
         Ok(Self { directory: Some(directory), volumes: Arc::new(Mutex::new(volumes)) })
     }
 
-    /// Returns the IDs of all PVCs that have an unfinished request.
+    /// Returns the IDs of all PVCs that have a CreateVolume call whose outcome is unknown.
     pub(super) fn pvc_ids(&self) -> Vec<ObjectId> {
         self.volumes.lock().keys().cloned().collect()
     }
 
-    /// Returns a copy of a PVC's unfinished request, if it has one.
+    /// Returns a copy of a PVC's saved CreateVolume request, or None if the PVC has no call whose
+    /// outcome is unknown.
     pub(super) fn get(&self, pvc_id: &ObjectId) -> Option<ProvisioningRequest> {
         self.volumes.lock().get(pvc_id).map(|volume| ProvisioningRequest::clone(&volume.request))
     }
 
-    /// Returns whether a PVC has an unfinished request.
+    /// Returns whether a PVC has a CreateVolume call whose outcome is unknown.
     pub(super) fn contains(&self, pvc_id: &ObjectId) -> bool {
         self.volumes.lock().contains_key(pvc_id)
     }
 
-    /// Returns the recorded state of a PVC, or `Unknown` if the PVC has no unfinished request.
+    /// Returns whether a PVC was last seen as pending, deleted or bound. Returns `Unknown` if no
+    /// CreateVolume request is saved for the PVC.
     pub(super) fn pvc_state(&self, pvc_id: &ObjectId) -> PvcState {
         self.volumes.lock().get(pvc_id).map_or(PvcState::Unknown, |volume| volume.pvc_state)
     }
 
-    /// Records the state of a PVC that has an unfinished request, unless a later state is known.
+    /// Updates the state of a PVC that has a saved CreateVolume request. The state only moves
+    /// forward, in the order `Unknown`, `Pending`, `Deleted`, `Bound`. A step backward is ignored.
     pub(super) fn record_pvc_state(&self, pvc_id: &ObjectId, new_state: PvcState) {
         if let Some(volume) = self.volumes.lock().get_mut(pvc_id) {
             volume.pvc_state = new_state.max(volume.pvc_state);
         }
     }
 
-    /// Returns the PVCs with an unfinished request that were deleted without ever being bound.
+    /// Returns the PVCs that were deleted without ever being bound, and that have a CreateVolume
+    /// call whose outcome is unknown.
     pub(super) fn deleted_pvc_ids(&self) -> Vec<ObjectId> {
         let mut pvc_ids = self.pvc_ids();
         pvc_ids.retain(|pvc_id| self.pvc_state(pvc_id) == PvcState::Deleted);
         pvc_ids
     }
 
-    /// Returns whether any unfinished clone or restore satisfies `matches`, which gets the ID of
-    /// the new PVC and its source.
+    /// Returns whether `matches` is true for any clone or restore whose CreateVolume outcome is
+    /// unknown. `matches` gets the ID of the new PVC, and the PVC or VolumeSnapshot that is copied.
     pub(super) fn any_source(&self, matches: impl Fn(&ObjectId, &ResolvedSource) -> bool) -> bool {
         self.volumes.lock().iter().any(|(pvc_id, volume)| {
             volume.request.source.as_ref().is_some_and(|source| matches(pvc_id, source))
         })
     }
 
-    /// Adds or replaces the unfinished request of a PVC, on disk and then in memory.
+    /// Saves the CreateVolume request of a PVC, first in a file and then in memory. An earlier
+    /// request for the same PVC is replaced.
     ///
-    /// This must have returned before CreateVolume is called, and again before the PV is written.
+    /// Call this function before CreateVolume, and again before the PV is created.
     pub(super) async fn save(&self, request: Arc<ProvisioningRequest>) -> Result<(), String> {
         if let Some(directory) = self.directory.clone() {
             let path = directory.join(state_file_name(&request));
@@ -168,7 +181,8 @@ impl UnfinishedVolumes {
         Ok(())
     }
 
-    /// Removes a request and its state file, after the request has ended.
+    /// Removes a saved CreateVolume request from memory and deletes its file, once the request
+    /// needs no more retries.
     pub(super) fn remove(&self, request: &ProvisioningRequest) -> io::Result<()> {
         self.volumes.lock().remove(&request.pvc_id());
         match &self.directory {
@@ -177,8 +191,11 @@ impl UnfinishedVolumes {
         }
     }
 
-    /// Marks the pending PVCs as `Unknown`, because this replica has lost the Lease and no longer
-    /// watches them. Logs a possible leak for each request, unless its PVC is known to be deleted.
+    /// Handles the loss of the leader's Lease for the CreateVolume calls whose outcome is unknown.
+    ///
+    /// The state of each pending PVC becomes `Unknown`, because this replica no longer watches
+    /// PVCs. A warning about a possibly leaked volume is logged for each call, unless its PVC is
+    /// known to be deleted.
     pub(super) fn on_handover(&self) {
         for volume in self.volumes.lock().values_mut() {
             if volume.pvc_state == PvcState::Pending {
@@ -190,8 +207,8 @@ impl UnfinishedVolumes {
         }
     }
 
-    /// Logs a possible leak for each request if there is no state directory, because no later
-    /// process will know about these requests.
+    /// Logs at shutdown that the volume of each CreateVolume call with an unknown outcome may leak.
+    /// Does nothing if the requests are saved in files, because the next process then retries them.
     pub(super) fn on_exit(&self) {
         if self.directory.is_some() {
             return;
@@ -202,7 +219,7 @@ impl UnfinishedVolumes {
     }
 }
 
-/// Logs that the volume of an unfinished request may leak.
+/// Logs a warning that a volume may leak, because the outcome of its CreateVolume call is unknown.
 fn log_unknown_outcome(request: &ProvisioningRequest) {
     tracing::warn!(
         volume = request.name,
@@ -217,7 +234,8 @@ fn read_state_file(path: &Path) -> io::Result<ProvisioningRequest> {
     Ok(serde_json::from_slice(&json)?)
 }
 
-/// Writes a state file atomically, and syncs the file and its directory to the disk.
+/// Writes the JSON of a CreateVolume request to a file atomically, and syncs the file and its
+/// directory to the disk.
 fn write_state_file(
     directory: &Path,
     path: &Path,
@@ -233,8 +251,8 @@ fn write_state_file(
     File::open(directory)?.sync_all()
 }
 
-/// Restricts the permissions of a state file or directory, because earlier releases let all users
-/// read them. A symlink is left unchanged.
+/// Sets the permissions of a file or directory to `mode`, unless the path is a symlink. This is
+/// needed because earlier releases let all users read the saved CreateVolume requests.
 fn make_private(path: &Path, mode: u32) {
     if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_symlink())
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode))

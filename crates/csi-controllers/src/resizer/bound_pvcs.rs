@@ -17,10 +17,11 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::ownership::ObjectOwner;
 
-/// Adds watch listeners that queue each PVC that needs work and whose PV this process may manage.
+/// Adds watch listeners that put a PVC into `queue` if `needs_work` returns true for the PVC, and
+/// its volume may belong to this process.
 ///
-/// Only the PV shows who manages the volume, because a PVC that was rebound to another PV keeps its
-/// old annotations.
+/// The PVC's annotations are not enough to find out who manages the volume, because a PVC that was
+/// bound to a different PV keeps its old annotations. The PV decides.
 pub(super) fn watch_pvcs(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -89,7 +90,8 @@ pub(super) async fn read_managed_pv(
     Ok((is_managed && is_bound_to_pvc).then_some(pv))
 }
 
-/// Applies a merge patch to a PV. Fails if another PV with the same name has replaced the PV.
+/// Applies a merge patch to a PV. Fails if the PV was deleted and created again under the same
+/// name.
 pub(super) async fn patch_pv(
     client: &Client,
     pv: &PersistentVolume,
@@ -114,8 +116,8 @@ pub(super) async fn patch_pvc_status(
 
 /// Writes the result of a driver call into the status of a PVC, and retries after each conflict.
 ///
-/// The result must be saved even if the PVC has changed during the call. Otherwise the call would
-/// count as still running, and would be repeated although the user now requests something else.
+/// The result must be saved even if the PVC has changed during the call. Otherwise the status would
+/// still show the call as in progress, and the resizer would repeat the call with outdated values.
 pub(super) async fn save_call_result(
     client: &Client,
     pvc: &PersistentVolumeClaim,

@@ -65,10 +65,10 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 /// The reconciler that expands the volume of each PVC that requests a larger size.
 struct ExpansionReconciler {
     context: ControllerContext,
-    /// The lock that is held while free space is reserved for a PVC, so that no other PVC gets the
-    /// same space.
+    /// The lock that is held while the resizer checks the free space for an expansion and writes
+    /// the new size into the PV, so that two expansions cannot both count on the same free space.
     reservation_lock: PriorityMutex<()>,
-    /// The guard that logs a missing RBAC permission to list pods only once.
+    /// Ensures that the warning about a missing RBAC permission to list pods is logged only once.
     forbidden_warning: Once,
 }
 
@@ -200,8 +200,9 @@ impl ExpansionReconciler {
             .await
     }
 
-    /// Writes a final error of ControllerExpandVolume into the PVC's status, and delays the next
-    /// attempt if the expansion is infeasible.
+    /// Writes an error of ControllerExpandVolume into the PVC's status, unless the driver may still
+    /// be expanding the volume, as after a timeout. If the error code says that the expansion is
+    /// impossible, such as OUT_OF_RANGE, the next attempt is usually delayed.
     async fn record_driver_error(
         &self,
         target: ExpansionTarget<'_>,
@@ -229,8 +230,8 @@ impl ExpansionReconciler {
 
     /// Fails an expansion because the driver has returned less than the requested size.
     ///
-    /// The PV does not grow to the returned size, because the user could then no longer lower the
-    /// request to that size. A PV that is larger than the returned size is corrected.
+    /// The PV's capacity is lowered to the returned size if it was larger. It is never raised,
+    /// because the user could then no longer reduce the PVC's request to the returned size.
     async fn fail_as_too_small(
         &self,
         target: ExpansionTarget<'_>,
@@ -295,8 +296,8 @@ impl ExpansionReconciler {
         Ok(updated_pvc)
     }
 
-    /// Writes the new size into the PV, and marks the PVC as waiting for the kubelet or as
-    /// finished.
+    /// Writes the new size into the PV. Then sets the PVC's status to `NodeResizePending` if the
+    /// kubelet has to continue, and otherwise marks the expansion as finished.
     async fn record_new_size(
         &self,
         target: ExpansionTarget<'_>,
@@ -326,7 +327,8 @@ impl ExpansionReconciler {
         Ok(())
     }
 
-    /// Writes the progress of an expansion into the PVC's status, even if the PVC has changed.
+    /// Writes the progress of an expansion into the PVC's status. If the PVC has changed in the
+    /// meantime, reads the PVC again and repeats the write.
     async fn save_progress(
         &self,
         target: ExpansionTarget<'_>,
@@ -336,7 +338,7 @@ impl ExpansionReconciler {
         save_call_result(&self.context.client, target.pvc, build_patch).await
     }
 
-    /// Logs a finished expansion, and tells the capacity publisher that the free space has changed.
+    /// Logs a finished expansion, and triggers an update of the CSIStorageCapacity objects.
     fn on_volume_expanded(&self, pv: &PersistentVolume, size: &Quantity) {
         tracing::info!(volume = pv.name_any(), size = size.0, "volume expanded");
         self.context.capacity_changes.add(CapacityChange::from_pv(pv));

@@ -26,7 +26,8 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::parameters::extra_metadata_parameters;
 use crate::volumes::{attributes_class, csi_conversion, secrets};
 
-/// Starts the reconciler that modifies volumes, and feeds its queue from the watch of PVCs.
+/// Starts the reconciler that applies VolumeAttributesClasses to volumes, and feeds its queue from
+/// the watch of PVCs.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let reconciler = ModificationReconciler { context: context.clone() };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
@@ -123,7 +124,8 @@ impl ModificationReconciler {
 
     /// Builds the ControllerModifyVolume request from the VolumeAttributesClass and the Secret.
     ///
-    /// If the class cannot be used, this marks the modification as `Pending` in the PVC and fails.
+    /// If the VolumeAttributesClass cannot be used, for example because it does not exist, this
+    /// function sets the PVC's `modifyVolumeStatus` to `Pending` and fails.
     async fn build_modify_request(
         &self,
         pvc: &PersistentVolumeClaim,
@@ -154,7 +156,8 @@ impl ModificationReconciler {
         })
     }
 
-    /// Writes the progress of a modification into the PVC's status, even if the PVC has changed.
+    /// Writes the progress of a VolumeAttributesClass change into the PVC's status. If the PVC has
+    /// changed in the meantime, reads the PVC again and repeats the write.
     async fn save_progress(
         &self,
         pvc: &PersistentVolumeClaim,

@@ -34,7 +34,8 @@ pub(super) enum SnapshotHandle<'a> {
 /// The driver's description of a snapshot or a group snapshot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SnapshotResponse {
-    /// The single snapshot, or the ID, creation time and readiness of the group snapshot.
+    /// The snapshot that the driver has returned. For a group snapshot, this field holds the ID,
+    /// the creation time and the readiness of the whole group.
     pub(super) snapshot: Snapshot,
     /// The member snapshots of a group snapshot. The list is empty for a single snapshot.
     pub(super) members: Vec<Snapshot>,
@@ -110,8 +111,8 @@ pub(super) async fn create_snapshot(
 
 /// Looks up an existing snapshot or group snapshot in the driver. Returns None if it is not found.
 ///
-/// The response may spell the ID differently than `handle` does. If the driver cannot list
-/// snapshots, a single snapshot is assumed to be ready, and the response has no ID.
+/// The ID in the result may be written differently from the ID in `handle`. If the driver does not
+/// support ListSnapshots, a single snapshot is assumed to be ready, and the result has no ID.
 pub(super) async fn find_snapshot(
     context: &ControllerContext,
     handle: SnapshotHandle<'_>,

@@ -20,17 +20,21 @@ use crate::runtime::context::ControllerContext;
 pub(super) const GROUP_API_VERSIONS: [SnapshotKind; 2] =
     [SnapshotKind::Group("v1"), SnapshotKind::Group("v1beta2")];
 
-/// How long a list of unready group snapshots is reused. The members of a group are checked at
-/// about the same time, and share one list.
+/// How long a list of the VolumeGroupSnapshotContents that are not ready is cached. The member
+/// snapshots of a group are checked at about the same time, and can then share one list request.
 const GROUP_LIST_MAX_AGE: Duration = Duration::from_secs(8);
 
-/// A cache of the statuses of the driver's unready group snapshots, with the time of their list.
+/// A cache of the statuses of the driver's VolumeGroupSnapshotContents that are not ready, together
+/// with the time when they were listed.
 #[derive(Default)]
 pub(super) struct UnreadyGroupCache(PriorityMutex<Option<(Instant, Vec<SnapshotContentStatus>)>>);
 
 impl UnreadyGroupCache {
-    /// Returns whether a member snapshot has to wait, because neither its group nor the group's
-    /// entry for the member is ready. Returns false if the group cannot be found.
+    /// Returns whether a snapshot that belongs to a group snapshot is not ready yet, according to
+    /// the status of the VolumeGroupSnapshotContent.
+    ///
+    /// Returns false if that status shows the whole group or this member as ready, or if the group
+    /// cannot be found.
     pub(super) async fn must_wait_for_group(
         &self,
         context: &ControllerContext,

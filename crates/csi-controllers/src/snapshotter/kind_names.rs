@@ -1,18 +1,21 @@
 //! Defines the Kubernetes names that differ between single snapshots and group snapshots.
 
-/// The finalizer, annotations, fields and event reasons of either single snapshots or group
-/// snapshots.
+/// The names that differ between single snapshots and group snapshots: the finalizer, the
+/// annotations, a status field and the event reasons. There is one value of this type for each of
+/// the two kinds.
 pub(super) struct SnapshotKindNames {
-    /// The lowercase kind of the object that users create, as it appears in parameters and
-    /// placeholders.
+    /// Either `volumesnapshot` or `volumegroupsnapshot`. The word is used in parameter keys, such
+    /// as `csi.storage.k8s.io/volumesnapshot/name`, and in messages.
     pub(super) user_kind: &'static str,
-    /// The finalizer that keeps a snapshot content until its snapshot is deleted in the driver.
+    /// The finalizer that keeps a VolumeSnapshotContent or VolumeGroupSnapshotContent until the
+    /// driver has deleted its snapshot.
     pub(super) finalizer: &'static str,
-    /// The key that marks a snapshot content while it is unknown whether the driver has created
-    /// the snapshot.
+    /// The key of the annotation and label that a VolumeSnapshotContent or
+    /// VolumeGroupSnapshotContent has while it is unknown whether the driver has created the
+    /// snapshot.
     ///
-    /// The key is written as an annotation, for csi-snapshotter. It is also written as a label,
-    /// because the snapshot-controller can overwrite the annotations with an older version.
+    /// The upstream csi-snapshotter reads the annotation. The label is a second copy, because the
+    /// snapshot-controller can overwrite the annotations with an older version.
     pub(super) being_created: &'static str,
     /// The annotation with which the snapshot-controller says that the user's VolumeSnapshot or
     /// VolumeGroupSnapshot is being deleted.
@@ -20,16 +23,17 @@ pub(super) struct SnapshotKindNames {
     /// The two annotations in which the snapshot-controller writes the name and namespace of the
     /// Secret for creating and deleting the snapshot.
     pub(super) secret_annotations: [&'static str; 2],
-    /// The part of the snapshot class parameters that names the Secret for looking up an existing
-    /// snapshot, as in `csi.storage.k8s.io/PURPOSE-secret-name`.
+    /// The word `PURPOSE` in the snapshot class parameter `csi.storage.k8s.io/PURPOSE-secret-name`,
+    /// for the Secret that ListSnapshots or GetVolumeGroupSnapshot gets.
     pub(super) lookup_secret_purpose: &'static str,
     /// The name of the status field that holds the driver's ID of the snapshot.
     pub(super) handle_field: &'static str,
-    /// The reason of the event for a failed creation.
+    /// The `reason` of the Kubernetes event that is emitted when creating a snapshot fails.
     pub(super) creation_failed_reason: &'static str,
-    /// The reason of the event for any failure other than a creation or a deletion.
+    /// The `reason` of the Kubernetes event for all snapshot failures other than a failed creation
+    /// or deletion, such as a failed readiness check.
     pub(super) check_failed_reason: &'static str,
-    /// The reason of the event for a failed deletion.
+    /// The `reason` of the Kubernetes event that is emitted when deleting a snapshot fails.
     pub(super) deletion_failed_reason: &'static str,
 }
 
@@ -65,8 +69,8 @@ pub(super) const GROUP_SNAPSHOT_NAMES: SnapshotKindNames = SnapshotKindNames {
     deletion_failed_reason: "GroupSnapshotDeleteError",
 };
 
-/// The purposes for which a VolumeSnapshotClass or VolumeGroupSnapshotClass may name a Secret, as
-/// in `csi.storage.k8s.io/PURPOSE-secret-name`.
+/// The valid values of `PURPOSE` in the parameter `csi.storage.k8s.io/PURPOSE-secret-name` of a
+/// VolumeSnapshotClass or VolumeGroupSnapshotClass.
 pub(super) const SECRET_PURPOSES: [&str; 4] = [
     "snapshotter",
     "group-snapshotter",
@@ -77,9 +81,9 @@ pub(super) const SECRET_PURPOSES: [&str; 4] = [
 /// VolumeSnapshotContent of each member of a group snapshot.
 pub(super) const GROUP_MEMBER_ANNOTATION: &str =
     "groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle";
-/// The label that marks an imported VolumeSnapshotContent whose snapshot belongs to a group in the
-/// driver.
+/// The label for a pre-provisioned VolumeSnapshotContent whose snapshot, according to the driver,
+/// is a member of a group snapshot.
 ///
-/// The group's ID is not written into the status, because the VolumeSnapshot would then never
-/// become ready.
+/// A label is used instead of the status field for the group's ID, because with that field set, the
+/// VolumeSnapshot would never become ready.
 pub(super) const IMPORTED_MEMBER_LABEL: &str = "csi-identity/group-member";

@@ -3,9 +3,10 @@
 //! People who write a content for an existing snapshot do not set the label. The
 //! snapshot-controller sets it only with `--enable-distributed-snapshotting`, and never for groups.
 //!
-//! All nodes see each unlabelled content. A node adopts a content if it has the source volumes, or
-//! if its driver knows the imported snapshot. The write includes the resource version, so only the
-//! first node succeeds. If no node adopts a content, some node emits a warning from time to time.
+//! All nodes see each unlabelled content. A node "adopts" a content by writing its own name into
+//! the label. It does so if it has the source volumes, or if its driver knows the imported
+//! snapshot. The write includes the resource version, so only the first node succeeds. If no node
+//! adopts a content, some node emits a warning from time to time.
 
 use std::collections::HashMap;
 use std::slice::from_ref;
@@ -32,11 +33,15 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::ownership::ObjectOwner;
 
-/// How often some node warns that no node has adopted a snapshot content.
+/// How often a warning is emitted for a VolumeSnapshotContent or VolumeGroupSnapshotContent whose
+/// data no node has. This is the average interval for the whole cluster: each node warns less
+/// often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Starts the reconciler that adopts snapshot contents, and returns the listener for the watch of
-/// unlabelled contents.
+/// Starts the reconciler that adds this node's `managed-by` label to each VolumeSnapshotContent or
+/// VolumeGroupSnapshotContent whose data is on this node.
+///
+/// Returns the listener that must receive the watch events of the objects without that label.
 pub(super) fn start(
     watches: &mut SharedWatches,
     snapshots: Arc<SnapshotReconciler>,
@@ -66,14 +71,15 @@ pub(super) fn start(
     }
 }
 
-/// The reconciler that labels an unlabelled snapshot content if its data is on this node.
+/// The reconciler that adds the `managed-by` label to a VolumeSnapshotContent or
+/// VolumeGroupSnapshotContent, if the source volumes or the snapshot are on this node.
 struct AdoptionReconciler {
     snapshots: Arc<SnapshotReconciler>,
     /// The volume handle of each PV of this node, by the name of the PV.
     local_volume_handles: WatchIndex<String>,
     node_count: NodeCount,
-    /// The contents that wait for adoption. They are kept from the watch, so that not every node
-    /// has to read every content.
+    /// The VolumeSnapshotContents or VolumeGroupSnapshotContents that no node has labelled as its
+    /// own yet. They are stored from watch events, so that not every node has to read every object.
     unadopted_contents: Mutex<HashMap<ObjectId, SnapshotContent>>,
 }
 
@@ -118,7 +124,8 @@ impl Reconciler for AdoptionReconciler {
 }
 
 impl AdoptionReconciler {
-    /// Labels a snapshot content with this node's name, unless the content has changed meanwhile.
+    /// Writes this node's name into the `managed-by` label of a VolumeSnapshotContent or
+    /// VolumeGroupSnapshotContent. Does nothing if the object has changed since it was read.
     async fn adopt(&self, id: &ObjectId, content: &SnapshotContent) -> Result<(), ReconcileError> {
         let node_name = self.snapshots.context.driver.local_node().map(|node| &node.name);
         // The resource version ensures that another node that was faster stays the owner.
@@ -145,7 +152,8 @@ impl AdoptionReconciler {
 
     /// Returns whether this node has a PV with the given volume handle.
     ///
-    /// The PV is read again, because an interrupted watch can miss that it was deleted or replaced.
+    /// A PV that is found in memory is also read from the API server, because an interrupted watch
+    /// can miss that the PV was deleted or replaced.
     async fn has_volume(&self, handle: &str) -> Result<bool, ReconcileError> {
         let context = &self.snapshots.context;
         let pv_api = Api::<PersistentVolume>::all(context.client.clone());
@@ -162,8 +170,9 @@ impl AdoptionReconciler {
         Ok(false)
     }
 
-    /// Requeues a snapshot content that is not on this node. If no other node has adopted the
-    /// content after a while, fails with advice for the user.
+    /// Schedules another check of a VolumeSnapshotContent or VolumeGroupSnapshotContent whose data
+    /// is not on this node. If no other node has labelled the object as its own after a while,
+    /// returns an error that asks the user to set the `managed-by` label.
     async fn wait_for_other_node(
         &self,
         id: &ObjectId,

@@ -44,11 +44,13 @@ use crate::volumes::secrets;
 /// VolumeSnapshotContents or VolumeGroupSnapshotContents.
 pub(super) struct SnapshotReconciler {
     pub(super) context: ControllerContext,
-    /// The kind and API version of the snapshot contents. It is set before their watch starts.
+    /// Whether this reconciler manages VolumeSnapshotContents or VolumeGroupSnapshotContents, and
+    /// in which API version. The value is set before the watch of those objects starts.
     kind: OnceLock<SnapshotKind>,
     unready_groups: UnreadyGroupCache,
-    /// The responses for new snapshots that could not be written to the status. The next attempt
-    /// repeats only the write, because a driver that is not idempotent would take another snapshot.
+    /// The driver's responses to CreateSnapshot that could not be written into the status of their
+    /// VolumeSnapshotContent, and the same for group snapshots. A retry repeats only the write,
+    /// because a driver that is not idempotent would take a second snapshot.
     unsaved_responses: Mutex<HashMap<ObjectId, SnapshotResponse>>,
 }
 
@@ -82,8 +84,9 @@ impl Reconciler for SnapshotReconciler {
         }
     }
 
-    /// Emits a warning event. A failed creation or check is also written into the content's status,
-    /// from where the snapshot-controller copies it to the user's VolumeSnapshot.
+    /// Emits a warning event for a failed snapshot operation. If creating the snapshot or checking
+    /// its readiness has failed, also writes the error into the status of the VolumeSnapshotContent
+    /// or VolumeGroupSnapshotContent.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let names = match self.kind() {
             SnapshotKind::Single => SINGLE_SNAPSHOT_NAMES,
@@ -117,18 +120,21 @@ impl SnapshotReconciler {
         }
     }
 
-    /// Sets the kind and API version of the snapshot contents. Only the first call has an effect.
+    /// Sets whether this reconciler manages VolumeSnapshotContents or VolumeGroupSnapshotContents,
+    /// and in which API version. Only the first call has an effect.
     pub(super) fn set_kind(&self, kind: SnapshotKind) {
         self.kind.get_or_init(|| kind);
     }
 
-    /// Returns the API for the kind of snapshot content that this reconciler manages.
+    /// Returns the API client for the objects that this reconciler manages: either
+    /// VolumeSnapshotContents or VolumeGroupSnapshotContents.
     pub(super) fn content_api(&self) -> Api<SnapshotContent> {
         Api::all_with(self.context.client.clone(), &self.kind())
     }
 
-    /// Looks up an existing snapshot or group snapshot in the driver, with the Secret that the
-    /// content or its class names. Returns None if the driver does not find the snapshot.
+    /// Looks up an existing snapshot or group snapshot in the driver, with the Secret that
+    /// `content` or its snapshot class names. Returns None if the driver does not find the
+    /// snapshot.
     pub(super) async fn find_existing(
         &self,
         content: &SnapshotContent,
@@ -152,7 +158,7 @@ impl SnapshotReconciler {
         driver_calls::find_snapshot(&self.context, handle, secrets).await
     }
 
-    /// Applies a merge patch to a snapshot content.
+    /// Applies a merge patch to a VolumeSnapshotContent or VolumeGroupSnapshotContent.
     pub(super) async fn patch_content(
         &self,
         id: &ObjectId,
@@ -162,8 +168,9 @@ impl SnapshotReconciler {
         result.map(drop).map_err(ReconcileError::from_write_error)
     }
 
-    /// Creates a new snapshot or checks an existing snapshot, and saves the driver's response in
-    /// the content's status. Returns `Pending` until the snapshot is ready.
+    /// Creates a new snapshot or checks the readiness of an existing snapshot, and saves the
+    /// driver's response in the status of `content`. Returns the error `Pending` until the snapshot
+    /// is ready.
     async fn make_ready(
         &self,
         content: &SnapshotContent,
@@ -214,8 +221,8 @@ impl SnapshotReconciler {
         self.remove_creation_mark(content).await
     }
 
-    /// Calls the driver to create a content's snapshot or group snapshot. The same call is repeated
-    /// to find out whether the snapshot has become ready.
+    /// Calls CreateSnapshot or CreateVolumeGroupSnapshot for `content`. These calls are idempotent,
+    /// so the snapshotter also repeats them to find out whether the snapshot has become ready.
     async fn create_or_poll(
         &self,
         content: &SnapshotContent,
@@ -249,10 +256,11 @@ impl SnapshotReconciler {
         result
     }
 
-    /// Removes the "being created" mark from a snapshot content.
+    /// Removes the `being-created` label and annotation from a VolumeSnapshotContent or
+    /// VolumeGroupSnapshotContent.
     ///
-    /// `content` is the version from the start of this attempt. If that version has no snapshot ID,
-    /// [`Self::create_or_poll`] may have added the mark since.
+    /// `content` may have been read before [`Self::create_or_poll`] added the label and annotation.
+    /// So the patch is also sent if `content` lacks them but has no snapshot ID in its status.
     async fn remove_creation_mark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
         if content.has_creation_mark() || content.saved_handle().is_none() {
             let id = ObjectId::from_object(content);
@@ -261,10 +269,11 @@ impl SnapshotReconciler {
         Ok(())
     }
 
-    /// Queries the driver for the state of an imported snapshot, or of a member of a group
-    /// snapshot.
+    /// Queries the driver for the state of a snapshot that already exists: a pre-provisioned
+    /// snapshot, or a member of a group snapshot.
     ///
-    /// If an imported snapshot turns out to belong to a group, its content gets a label.
+    /// If the driver says that a pre-provisioned snapshot belongs to a group, `content` gets the
+    /// label `csi-identity/group-member`.
     async fn check_existing(
         &self,
         content: &SnapshotContent,
@@ -291,7 +300,8 @@ impl SnapshotReconciler {
         Ok(response)
     }
 
-    /// Deletes a snapshot or group snapshot in the driver, and clears the content's status.
+    /// Deletes a snapshot or group snapshot in the driver, and then clears the status of its
+    /// VolumeSnapshotContent or VolumeGroupSnapshotContent.
     async fn delete_in_driver(
         &self,
         content: &SnapshotContent,
@@ -319,7 +329,8 @@ impl SnapshotReconciler {
         self.patch_status(&ObjectId::from_object(content), content.status_after_deletion()).await
     }
 
-    /// Checks that the driver supports this reconciler's kind of snapshots, and that it is ready.
+    /// Checks that the driver is ready, and that it supports single snapshots or group snapshots,
+    /// whichever this reconciler manages.
     fn check_driver(&self) -> Result<(), ReconcileError> {
         let ControllerContext { driver, driver_watch, .. } = &self.context;
         let has_snapshots = driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
@@ -334,9 +345,10 @@ impl SnapshotReconciler {
         }
     }
 
-    /// Reads the parameters of a content's VolumeSnapshotClass or VolumeGroupSnapshotClass.
+    /// Reads the parameters of the VolumeSnapshotClass or VolumeGroupSnapshotClass that `content`
+    /// names.
     ///
-    /// Returns None if the content names no class, or if the class does not exist.
+    /// Returns None if `content` names no class, or if the class does not exist.
     async fn class_parameters(
         &self,
         content: &SnapshotContent,
@@ -350,7 +362,8 @@ impl SnapshotReconciler {
         Ok(Some(from_value(class.data["parameters"].clone()).unwrap_or_default()))
     }
 
-    /// Adds or removes the finalizer that keeps a snapshot content until its snapshot is deleted.
+    /// Adds or removes the finalizer that keeps a VolumeSnapshotContent or
+    /// VolumeGroupSnapshotContent until its snapshot is deleted.
     async fn set_finalizer(
         &self,
         content: &SnapshotContent,
@@ -362,32 +375,36 @@ impl SnapshotReconciler {
         set_custom_resource_finalizer(&self.content_api(), &name, uid, finalizer, is_wanted).await
     }
 
-    /// Merges fields into the status of a snapshot content.
+    /// Merges fields into the status of a VolumeSnapshotContent or VolumeGroupSnapshotContent.
     async fn patch_status(&self, id: &ObjectId, status: Value) -> Result<(), ReconcileError> {
         let patch = Patch::Merge(json!({"metadata": {"uid": id.uid}, "status": status}));
         let result = self.content_api().patch_status(&id.key.name, &patch).await;
         result.map(drop).map_err(ReconcileError::from_write_error)
     }
 
-    /// Tells the capacity publisher that a snapshot has changed this node's free space.
+    /// Triggers an update of this node's CSIStorageCapacity objects, after a snapshot was created
+    /// or deleted.
     ///
-    /// A cluster-wide snapshotter does not know the affected topology segment, so it leaves the
-    /// update to the next poll.
+    /// Does nothing in a cluster-wide snapshotter, which does not know the affected topology
+    /// segment. The objects are then updated at the next periodic refresh.
     fn on_capacity_changed(&self) {
         if self.context.driver.local_node().is_some() {
             self.context.capacity_changes.add(CapacityChange::Everything);
         }
     }
 
-    /// Returns the kind and API version of the contents that this reconciler manages.
+    /// Returns whether this reconciler manages VolumeSnapshotContents or
+    /// VolumeGroupSnapshotContents, and in which API version.
     fn kind(&self) -> SnapshotKind {
         self.kind.get().copied().unwrap_or_default()
     }
 }
 
-/// Returns whether a snapshot may exist although CreateSnapshot has failed with `code`.
+/// Returns whether the driver might have created a snapshot although CreateSnapshot has failed with
+/// `code`.
 ///
-/// `had_unknown_outcome` says that the outcome of an earlier call is still unknown.
+/// `had_unknown_outcome` is true if an earlier call for the same snapshot has ended without a clear
+/// result, for example with a timeout. `runs_on_node` is true for local volumes.
 fn snapshot_may_exist(code: Code, had_unknown_outcome: bool, runs_on_node: bool) -> bool {
     match code {
         // On a node, this code means a full disk, and the content must stay deletable. A cloud also

@@ -1,6 +1,7 @@
 //! Decides the next step for a snapshot content, and builds the patches that update the content.
 //!
-//! Nothing in this file calls the driver or the API server.
+//! A "content" is a VolumeSnapshotContent or a VolumeGroupSnapshotContent. Nothing in this file
+//! calls the driver or the API server.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -24,7 +25,8 @@ use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::parameters::{find_unknown_parameter, parameters_for_driver};
 use crate::volumes::secrets;
 
-/// The source of a snapshot content: volumes to take a new snapshot of, or an existing snapshot.
+/// The `spec.source` of a VolumeSnapshotContent or VolumeGroupSnapshotContent: either the volumes
+/// to take a new snapshot of, or an existing snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotOrigin<'a> {
     /// The driver has to take a new snapshot of these volumes.
@@ -33,22 +35,26 @@ pub(super) enum SnapshotOrigin<'a> {
     Existing(SnapshotHandle<'a>),
 }
 
-/// The next action that the snapshotter has to take for a snapshot content.
+/// The next action that the snapshotter has to take for a VolumeSnapshotContent or
+/// VolumeGroupSnapshotContent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotStep<'a> {
     Nothing,
-    /// Find out whether the snapshot belongs to this node, and if so, label the content.
+    /// Find out whether the snapshot's data is on this node. If it is, write this node's name into
+    /// the object's `managed-by` label.
     Adopt,
     /// Create the snapshot, or check whether an existing snapshot is ready.
     Make(SnapshotOrigin<'a>),
-    /// Remove the "being created" mark from a content whose snapshot is ready.
+    /// Remove the `being-created` label and annotation, because the snapshot is ready.
     RemoveCreationMark,
-    /// Delete the snapshot in the driver if a handle is given, and then remove the finalizer.
+    /// Delete the snapshot with this ID in the driver, and then remove the finalizer from the
+    /// Kubernetes object. If the ID is None, only remove the finalizer.
     Delete(Option<SnapshotHandle<'a>>),
 }
 
 impl SnapshotContent {
-    /// Decides the next action for this content. A content of another driver or node needs none.
+    /// Decides what the snapshotter has to do next for this VolumeSnapshotContent or
+    /// VolumeGroupSnapshotContent. An object of another driver or node needs no action.
     pub(super) fn next_step(&self, driver: &DriverInfo) -> SnapshotStep<'_> {
         let owner = driver.owner_of_snapshot_content(&self.spec.driver, self);
         if matches!(owner, ObjectOwner::OtherDriver | ObjectOwner::OtherNode) {
@@ -77,7 +83,8 @@ impl SnapshotContent {
         SnapshotStep::Make(origin)
     }
 
-    /// Returns the source that this content's spec names, or None if `spec.source` is invalid.
+    /// Returns the source volumes or the existing snapshot that `spec.source` names, or None if
+    /// `spec.source` is invalid.
     pub(super) fn origin(&self) -> Option<SnapshotOrigin<'_>> {
         let source = &self.spec.source;
         match (&source.volume_handle, &source.snapshot_handle, &source.group_snapshot_handles) {
@@ -98,8 +105,8 @@ impl SnapshotContent {
         }
     }
 
-    /// Returns the driver's ID of the snapshot from this content's status, or None if no ID has
-    /// been saved yet.
+    /// Returns the driver's ID of the snapshot or group snapshot from this object's status, or None
+    /// if the status has no ID yet.
     pub(super) fn saved_handle(&self) -> Option<SnapshotHandle<'_>> {
         let status = self.status.as_ref()?;
         if !self.is_group() {
@@ -115,12 +122,14 @@ impl SnapshotContent {
         Some(SnapshotHandle::Group(status.volume_group_snapshot_handle.as_ref()?, member_ids))
     }
 
-    /// Returns the finalizer, annotation and field names for this kind of content.
+    /// Returns the names of the finalizer, annotations and status field that this object uses. They
+    /// differ between a VolumeSnapshotContent and a VolumeGroupSnapshotContent.
     pub(super) fn kind_names(&self) -> SnapshotKindNames {
         if self.is_group() { GROUP_SNAPSHOT_NAMES } else { SINGLE_SNAPSHOT_NAMES }
     }
 
-    /// Returns whether this content is a single snapshot that belongs to a group snapshot.
+    /// Returns whether this object is a VolumeSnapshotContent whose snapshot is a member of a group
+    /// snapshot.
     pub(super) fn is_group_member(&self) -> bool {
         let has_group_in_status = self
             .status
@@ -132,28 +141,31 @@ impl SnapshotContent {
                 || self.labels().contains_key(IMPORTED_MEMBER_LABEL))
     }
 
-    /// Returns whether the snapshot-controller has created this content for a member of a new group
-    /// snapshot. The result is false for an imported member.
+    /// Returns whether the snapshot-controller has created this VolumeSnapshotContent for a member
+    /// of a new group snapshot. Returns false for a pre-provisioned VolumeSnapshotContent.
     pub(super) fn is_created_with_group(&self) -> bool {
         self.is_group_member() && self.spec.source.volume_handle.is_some()
     }
 
-    /// Returns whether this content has the "being created" mark, which means that the driver may
-    /// have created a snapshot whose ID is not saved yet.
+    /// Returns whether this object has the `being-created` label or annotation. Either one means
+    /// that the driver may have created a snapshot whose ID is not in the status yet.
     pub(super) fn has_creation_mark(&self) -> bool {
         let key = self.kind_names().being_created;
         self.labels().contains_key(key) || self.annotations().contains_key(key)
     }
 
-    /// Builds the merge patch that adds or removes the "being created" label and annotation.
+    /// Builds the merge patch that adds (if `is_marked`) or removes the `being-created` label and
+    /// annotation. They show that the outcome of CreateSnapshot is not known yet.
     pub(super) fn creation_mark_patch(&self, is_marked: bool) -> Value {
         let mark = json!({self.kind_names().being_created: is_marked.then_some("yes")});
         json!({"metadata": {"uid": self.metadata.uid, "labels": mark, "annotations": mark}})
     }
 
-    /// Returns the name and the parameters with which the driver creates this content's snapshot.
+    /// Returns the snapshot name and the parameters for the CreateSnapshot or
+    /// CreateVolumeGroupSnapshot call.
     ///
-    /// Fails if the class has an unknown reserved parameter, or if the content is not bound.
+    /// Fails if the snapshot class has an unknown parameter that starts with `csi.storage.k8s.io/`,
+    /// or if this object is not bound to a VolumeSnapshot or VolumeGroupSnapshot.
     pub(super) fn name_and_parameters(
         &self,
         class_parameters: &BTreeMap<String, String>,
@@ -186,14 +198,17 @@ impl SnapshotContent {
         Ok((name_from_uid(&name_format.prefix, uid, name_format.uid_digits), parameters))
     }
 
-    /// Returns the Secret for creating and deleting the snapshot, from this content's annotations.
+    /// Returns the Secret for creating and deleting the snapshot, as named in this object's
+    /// annotations.
     pub(super) fn secret_ref(&self) -> Option<SecretReference> {
         secrets::secret_ref_from_annotations(self, self.kind_names().secret_annotations)
     }
 
-    /// Checks that the driver's response contains the snapshot IDs that this content has saved.
+    /// Checks that the driver has returned the same snapshot IDs that are already saved in this
+    /// object's status.
     ///
-    /// A new snapshot has the data of a later time, so it must not replace a lost snapshot.
+    /// A different ID means that the driver has taken a second snapshot. That snapshot has later
+    /// data, so it must not replace the first snapshot.
     pub(super) fn check_same_snapshot(&self, response: &SnapshotResponse) -> Result<(), String> {
         let Some(saved_handle) = self.saved_handle() else { return Ok(()) };
         let mut saved_ids = vec![saved_handle.id()];
@@ -215,7 +230,8 @@ impl SnapshotContent {
         ))
     }
 
-    /// Builds the status fields that have to change after a response from the driver.
+    /// Builds the status patch that copies the driver's description of a snapshot into this
+    /// VolumeSnapshotContent or VolumeGroupSnapshotContent.
     ///
     /// A snapshot ID, creation time or size that is already in the status is not overwritten.
     pub(super) fn status_patch_for(&self, response: &SnapshotResponse) -> Value {
@@ -244,16 +260,18 @@ impl SnapshotContent {
     }
 
     /// Builds the patch that clears the status after the snapshot was deleted in the driver, so
-    /// that nobody restores the snapshot while the content still exists.
+    /// that nobody restores the snapshot while its Kubernetes object still exists.
     pub(super) fn status_after_deletion(&self) -> Value {
         let fields = [self.kind_names().handle_field, "readyToUse", "creationTime", "restoreSize"];
         fields.into_iter().map(|field| (field, Value::Null)).collect()
     }
 
-    /// Returns whether this content is being deleted and its deletion may proceed.
+    /// Returns whether this VolumeSnapshotContent or VolumeGroupSnapshotContent has a deletion
+    /// timestamp, and the snapshotter may now act on the deletion.
     ///
-    /// The creation must be finished. The user's snapshot object must also be deleted, unless the
-    /// content is an imported content that was never bound.
+    /// The outcome of creating the snapshot must be known. The VolumeSnapshot or
+    /// VolumeGroupSnapshot must be deleted too, unless this object is pre-provisioned and was never
+    /// bound.
     fn is_ready_for_deletion(&self, origin: &SnapshotOrigin<'_>) -> bool {
         let is_unbound_import =
             matches!(origin, SnapshotOrigin::Existing(_)) && self.bound_snapshot_uid().is_none();
@@ -264,7 +282,9 @@ impl SnapshotContent {
             && (is_unbound_import || is_user_object_deleted)
     }
 
-    /// Decides the next action for a content whose deletion may proceed.
+    /// Decides what to do with a VolumeSnapshotContent or VolumeGroupSnapshotContent that is being
+    /// deleted: delete its snapshot, only remove its finalizer, or first find the node that has the
+    /// snapshot.
     fn deletion_step(&self, owner: ObjectOwner) -> SnapshotStep<'_> {
         let finalizer = self.kind_names().finalizer;
         if !self.finalizers().iter().any(|name| name == finalizer) {
@@ -285,13 +305,15 @@ impl SnapshotContent {
         }
     }
 
-    /// Returns whether this content is a VolumeGroupSnapshotContent, judging by its source.
+    /// Returns whether this object is a VolumeGroupSnapshotContent and not a VolumeSnapshotContent,
+    /// judging by the fields of `spec.source`.
     fn is_group(&self) -> bool {
         !self.spec.source.volume_handles.is_empty()
             || self.spec.source.group_snapshot_handles.is_some()
     }
 
-    /// Returns the UID of the VolumeSnapshot or VolumeGroupSnapshot that this content is bound to.
+    /// Returns the UID of the VolumeSnapshot or VolumeGroupSnapshot that this object is bound to,
+    /// or None if it is not bound.
     fn bound_snapshot_uid(&self) -> Option<&str> {
         self.spec.snapshot_ref.uid.as_deref().filter(|uid| !uid.is_empty())
     }
@@ -313,10 +335,11 @@ fn member_status(snapshot: &Snapshot) -> Value {
     member
 }
 
-/// Returns the creation time of a snapshot, or the current time if the driver reports no time.
+/// Returns the creation time to write into the status of a snapshot. This is the time that the
+/// driver reports, or else the current time.
 ///
-/// Returns None if a later response may contain the time, because some drivers return 0 until the
-/// snapshot is ready.
+/// Returns None if the driver reports the time 0 for a snapshot that is not ready, because some
+/// drivers report the real time only once the snapshot is ready.
 fn creation_time(snapshot: &Snapshot) -> Option<Timestamp> {
     match snapshot.creation_time {
         Some(time) if time.seconds > 0 => Timestamp::new(time.seconds, time.nanos).ok(),
@@ -397,8 +420,8 @@ mod tests {
         content["metadata"]["annotations"] = json!({SINGLE_SNAPSHOT_NAMES.being_deleted: "yes"});
     }
 
-    /// Turns a VolumeSnapshotContent into a handwritten content for the existing snapshot `s1`,
-    /// without a label, a finalizer or a binding.
+    /// Turns the JSON of a VolumeSnapshotContent into a pre-provisioned one for the existing
+    /// snapshot `s1`. The result has no labels or finalizers, and is not bound to a VolumeSnapshot.
     fn make_imported(content: &mut Value) {
         content["metadata"]["labels"] = json!(null);
         content["metadata"]["finalizers"] = json!(null);

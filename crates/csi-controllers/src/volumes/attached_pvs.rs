@@ -19,19 +19,22 @@ use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
 use crate::api::watch_index::WatchIndex;
 
-/// The set of PVs that have a VolumeAttachment, for all drivers. Clones share the same set.
+/// The set of PVs that have a VolumeAttachment, for all drivers. Cloning this value does not copy
+/// the set.
 #[derive(Clone, Default)]
 pub(crate) struct AttachedPvs {
     /// The PV name of each VolumeAttachment. The name is empty for an inline volume.
     pv_names: WatchIndex<Box<str>>,
-    /// The resource version up to which `pv_names` is known to be complete.
+    /// The resource version up to which all VolumeAttachments are known to be in `pv_names`, or 0
+    /// if no such version is known.
     complete_version: Arc<AtomicU64>,
-    /// The lock that makes workers check the watch one at a time, so that they share one request.
+    /// The lock that lets only one worker at a time check whether the cached VolumeAttachments are
+    /// up to date, so that one list request can serve all waiting workers.
     check_lock: Arc<PriorityMutex<()>>,
 }
 
 impl AttachedPvs {
-    /// Updates the set with an event from the watch of VolumeAttachments.
+    /// Updates the set of attached PVs with an event from the watch of VolumeAttachments.
     pub(crate) fn update(&self, event: &Event<VolumeAttachment>) {
         self.pv_names.update(event, |attachment| Some(pv_name_of(attachment).into()));
         match event {
@@ -44,9 +47,10 @@ impl AttachedPvs {
         }
     }
 
-    /// Returns whether the watch shows a VolumeAttachment for a PV.
+    /// Returns whether a PV has a VolumeAttachment, according to a cache that can be slightly
+    /// outdated.
     ///
-    /// Fails until the watch has listed all VolumeAttachments.
+    /// Fails until the initial list of all VolumeAttachments has filled the cache.
     pub(crate) async fn is_attached(
         &self,
         client: &Client,
@@ -60,12 +64,12 @@ impl AttachedPvs {
         Err(ReconcileError::Pending("the VolumeAttachments are not known yet"))
     }
 
-    /// Returns whether a PV has a VolumeAttachment, without trusting a watch that may be older than
-    /// this version of the PV.
+    /// Returns whether a PV has a VolumeAttachment, and makes sure that the answer does not come
+    /// from an outdated cache.
     ///
-    /// If the watch may be older, it is compared with a list from the API server. With more than
-    /// 100 VolumeAttachments, only the first 100 and the total number are compared. Fails if the
-    /// watch is behind and the list does not rule out an attachment.
+    /// If the cache of VolumeAttachments may be older than `pv`, it is compared with the first page
+    /// and the total count of a list from the API server. Fails if the cache is outdated and that
+    /// page does not prove that the PV has no VolumeAttachment.
     pub(crate) async fn is_attached_now(
         &self,
         client: &Client,

@@ -1,4 +1,6 @@
 //! Tells the capacity publisher where the free capacity may have changed.
+//!
+//! The capacity publisher is the provisioner's task that writes the CSIStorageCapacity objects.
 
 use std::mem::take;
 
@@ -6,27 +8,31 @@ use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolume};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The largest number of changes that are stored. More changes are merged into
+/// The largest number of pending requests to update particular CSIStorageCapacity objects. Beyond
+/// this number, they are replaced by one request to update all objects,
 /// [`CapacityChange::Everything`].
 ///
-/// The limit is needed because nothing takes the changes if capacity tracking is off.
+/// The limit is needed because the list is never emptied if no capacity is published.
 const MAX_CHANGES: usize = 100;
 
-/// The part of the published capacity that has to be refreshed.
+/// A request to update CSIStorageCapacity objects. The variant says which objects may be outdated.
 #[derive(Debug, PartialEq)]
 pub(crate) enum CapacityChange {
     /// The capacity may have changed for all StorageClasses in all topology segments.
     Everything,
-    /// The set of CSIStorageCapacity objects that exist, or that should exist, may have changed.
+    /// A CSIStorageCapacity object may be missing or obsolete, for example because an object was
+    /// deleted or a node was added.
     CapacityObjects,
-    /// The capacity may have changed for all StorageClasses in the selected topology segments.
+    /// The capacity may have changed for all StorageClasses in the topology segments that match
+    /// this node selector.
     Nodes(NodeSelector),
     /// The capacity may have changed for the named StorageClass in all topology segments.
     StorageClass(String),
 }
 
 impl CapacityChange {
-    /// Returns the capacity that is affected when a PV's volume is created, expanded or deleted.
+    /// Returns which CSIStorageCapacity objects need an update after a PV's volume was created,
+    /// expanded or deleted.
     pub(crate) fn from_pv(pv: &PersistentVolume) -> Self {
         let Some(spec) = &pv.spec else { return Self::Everything };
         if let Some(selector) = spec.node_affinity.clone().and_then(|affinity| affinity.required) {
@@ -39,16 +45,19 @@ impl CapacityChange {
     }
 }
 
-/// The capacity changes that the controllers have reported and the publisher has not handled yet.
+/// The pending requests to update CSIStorageCapacity objects. The controllers add requests, and the
+/// task that publishes the free capacity takes them.
 #[derive(Default)]
 pub(crate) struct CapacityChanges {
     changes: Mutex<Vec<CapacityChange>>,
-    /// The notification that wakes the publisher after a change was added.
+    /// The notification that wakes the task that publishes the free capacity, after a change was
+    /// added.
     added: Notify,
 }
 
 impl CapacityChanges {
-    /// Records a change, and wakes the capacity publisher.
+    /// Records that the free capacity may have changed, and wakes the task that updates the
+    /// CSIStorageCapacity objects.
     pub(crate) fn add(&self, change: CapacityChange) {
         let mut changes = self.changes.lock();
         if changes.len() == MAX_CHANGES {
@@ -59,7 +68,8 @@ impl CapacityChanges {
         self.added.notify_one();
     }
 
-    /// Waits until a change is added, and then removes and returns all recorded changes.
+    /// Waits until a controller reports a change of the free capacity, and then removes and returns
+    /// all pending changes.
     pub(crate) async fn wait_and_take(&self) -> Vec<CapacityChange> {
         self.added.notified().await;
         take(&mut self.changes.lock())

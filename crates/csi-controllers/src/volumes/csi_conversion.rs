@@ -23,7 +23,8 @@ pub(crate) fn pvc_namespace(pv: &PersistentVolume) -> &str {
     claim_ref.and_then(|claim_ref| claim_ref.namespace.as_deref()).unwrap_or_default()
 }
 
-/// Returns the CSI source of a PV. An in-tree PV is translated first.
+/// Returns the `spec.csi` of a PV. An in-tree PV is first translated into a CSI PV. Fails for any
+/// other kind of PV.
 pub(crate) fn csi_source(
     pv: &PersistentVolume,
 ) -> Result<Cow<'_, CSIPersistentVolumeSource>, String> {
@@ -36,7 +37,7 @@ pub(crate) fn csi_source(
 
 /// Builds the CSI volume capability that the driver needs to publish or expand a PV's volume.
 ///
-/// `default_fs_type` is used if the PV names no filesystem. The volume may not be formatted yet.
+/// `default_fs_type` is used if the PV names no filesystem.
 pub(crate) fn volume_capability(
     pv: &PersistentVolume,
     driver: &DriverInfo,

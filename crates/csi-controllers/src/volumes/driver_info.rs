@@ -7,11 +7,13 @@ use csi_proto::csi::v1::Topology;
 
 /// The label that names the driver on CSIStorageCapacity objects and on PVs of local volumes.
 pub(crate) const DRIVER_NAME_LABEL: &str = "csi.storage.k8s.io/drivername";
-/// The name that external-provisioner gives itself in the `managed-by` label.
+/// The name that the upstream external-provisioner writes into the label
+/// `csi.storage.k8s.io/managed-by`. This provisioner writes the same name, for compatibility.
 const UPSTREAM_MANAGER_NAME: &str = "external-provisioner";
 const MAX_LABEL_VALUE_LENGTH: usize = 63;
 
-/// The properties of the driver on which the controllers base their decisions.
+/// The driver's name and capabilities, and whether this process manages the volumes of one node or
+/// of the whole cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DriverInfo {
     /// The name of the driver, such as `disk.acme.io`.
@@ -20,8 +22,8 @@ pub(crate) struct DriverInfo {
     pub(crate) capabilities: Vec<ControllerCapability>,
     /// Whether the driver can take a snapshot of several volumes at once.
     pub(crate) has_group_snapshots: bool,
-    /// The ID of this process that is written into each new PV, as external-provisioner does. The
-    /// ID shows which process has created a volume.
+    /// The ID of this process, which is written into the volume attribute `csiProvisionerIdentity`
+    /// of each new PV. It shows which process has created the volume.
     pub(crate) provisioner_identity: String,
 }
 
@@ -30,8 +32,8 @@ pub(crate) struct DriverInfo {
 pub(crate) enum ManagedScope {
     /// This process manages only the local volumes of one node.
     Node(LocalNode),
-    /// This process manages all volumes in the cluster. If the driver has a topology, some nodes
-    /// cannot use some volumes.
+    /// This process manages all volumes of the driver in the cluster. `has_topology` is true if a
+    /// volume may be usable on only some nodes, for example in one zone.
     Cluster { has_topology: bool },
 }
 
@@ -40,7 +42,8 @@ pub(crate) enum ManagedScope {
 pub(crate) struct LocalNode {
     /// The name of the Node object.
     pub(crate) name: String,
-    /// The driver's topology on this node, which the node affinity of the node's PVs selects.
+    /// The topology labels that the driver reports for this node. The node affinity of each local
+    /// PV on this node requires these labels.
     pub(crate) topology: Topology,
 }
 
@@ -63,7 +66,8 @@ impl DriverInfo {
         self.scope != ManagedScope::Cluster { has_topology: false }
     }
 
-    /// Returns the topology of the local node, or None if this process manages the whole cluster.
+    /// Returns the topology of the node whose local volumes this process manages, or None if this
+    /// process manages the whole cluster.
     pub(crate) fn local_topology(&self) -> Option<&Topology> {
         self.local_node().map(|node| &node.topology)
     }
@@ -83,20 +87,23 @@ impl DriverInfo {
         ])
     }
 
-    /// Returns whether `labels` contains this process's [ownership labels](Self::ownership_labels).
+    /// Returns whether `labels` contains the [labels](Self::ownership_labels) that mark an object
+    /// as managed by this process.
     pub(crate) fn matches_ownership_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         labels.get(DRIVER_NAME_LABEL) == Some(&self.name)
             && self.ownership_labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
-    /// Returns the label selector for objects with the [ownership labels](Self::ownership_labels).
+    /// Returns the label selector for the objects that are [labelled](Self::ownership_labels) as
+    /// managed by this process.
     pub(crate) fn ownership_selector(&self) -> String {
         let labels = self.ownership_labels();
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
     }
 }
 
-/// Returns the value of the `managed-by` label for a node.
+/// Returns the value of the label `csi.storage.k8s.io/managed-by` for a node, which is normally
+/// `external-provisioner-NODE`.
 ///
 /// A value that is too long for a label is shortened in the same way as by external-provisioner.
 fn managed_by_label_value(node_name: &str) -> String {

@@ -67,9 +67,9 @@ impl InTreePlugin {
         }
     }
 
-    /// Checks that we can translate this plugin's objects.
+    /// Checks that the PVs and StorageClasses of this in-tree plugin can be translated to CSI.
     ///
-    /// The error is the same message that the translation functions return.
+    /// Only AWS EBS, GCE Persistent Disk and Azure Disk are supported.
     pub(crate) fn check_supported(self) -> Result<(), String> {
         match self {
             Self::AwsEbs | Self::GcePd | Self::AzureDisk => Ok(()),
@@ -114,7 +114,8 @@ impl InTreePlugin {
         Ok(pv)
     }
 
-    /// Translates a new CSI PV into the in-tree PV that is stored for an in-tree StorageClass.
+    /// Translates a new CSI PV into an in-tree PV. The provisioner must create an in-tree PV if the
+    /// StorageClass names an in-tree plugin.
     ///
     /// Secret references and most attributes are lost, because in-tree sources have no fields for
     /// them.
@@ -135,7 +136,8 @@ impl InTreePlugin {
         Ok(pv)
     }
 
-    /// Fills in the missing parts of a translated volume handle from the ID of the volume's node.
+    /// Completes the CSI volume handle of an in-tree PV with values from a CSI node ID. Only GCE
+    /// handles need this, because an in-tree PV does not contain the project and may lack the zone.
     ///
     /// The completed handle matches the volume ID that ListVolumes returns.
     pub(crate) fn repair_handle(self, handle: &str, node_id: &str) -> Result<String, String> {
@@ -160,7 +162,8 @@ impl InTreePlugin {
         }
     }
 
-    /// Returns the error message for a plugin whose objects we cannot translate.
+    /// Returns the error message which says that the volumes of this in-tree plugin are not
+    /// supported.
     fn unsupported_error(self) -> String {
         format!(
             "in-tree volumes of {} are not supported; keep the upstream sidecar for them",

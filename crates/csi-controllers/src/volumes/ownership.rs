@@ -19,7 +19,8 @@ use crate::api::well_known_names::{
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 
-/// The process that is responsible for a Kubernetes object.
+/// Who manages a Kubernetes object: this process, the same driver on another or an unknown node, or
+/// another driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectOwner {
     ThisProcess,
@@ -64,8 +65,9 @@ impl DriverInfo {
 
     /// Returns whether a PV may refer to a volume that this process manages.
     ///
-    /// This accepts more PVs than [`Self::owner_of_pv`], because a handwritten PV can select this
-    /// node by labels that are not in the driver's topology.
+    /// Unlike [`Self::owner_of_pv`], this function excludes a PV of this driver only if its node
+    /// affinity certainly rules out this node. A handwritten PV can select this node by labels that
+    /// the driver does not know.
     pub(crate) fn may_manage_pv(&self, pv: &PersistentVolume) -> bool {
         if self.owner_of_pv(pv) == ObjectOwner::OtherDriver {
             return false;
@@ -80,8 +82,8 @@ impl DriverInfo {
         })
     }
 
-    /// Returns whether this process may delete a PV's volume: it manages the PV, and no other
-    /// provisioner has created the PV.
+    /// Returns whether this process may delete a PV's volume. That requires that this process
+    /// manages the PV, and that no other provisioner has created the PV.
     pub(crate) fn may_delete_pv(&self, pv: &PersistentVolume) -> bool {
         let is_csi = pv.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
         let is_from_this_driver = match pv.annotations().get(PROVISIONED_BY_ANNOTATION) {
@@ -136,7 +138,8 @@ impl DriverInfo {
         object.annotations().get(MIGRATED_TO_ANNOTATION) == Some(&self.name)
     }
 
-    /// Returns whether a node selector requirement certainly does not match the local node.
+    /// Returns whether a node selector requirement certainly does not match the node whose local
+    /// volumes this process manages.
     fn excludes_local_node(&self, requirement: &NodeSelectorRequirement) -> bool {
         let Some(topology) = self.local_topology() else { return false };
         let Some(local_value) = topology.segments.get(&requirement.key) else { return false };
@@ -144,7 +147,8 @@ impl DriverInfo {
             && requirement.values.iter().flatten().all(|value| value != local_value)
     }
 
-    /// Returns the process that manages an object, given the node that the object names, if any.
+    /// Returns which process manages an object. `is_this_driver` says whether the object belongs to
+    /// this driver, and `node_name` is the node to which the object is assigned, if any.
     fn owner_by_node_name(&self, is_this_driver: bool, node_name: Option<&String>) -> ObjectOwner {
         if !is_this_driver {
             return ObjectOwner::OtherDriver;

@@ -27,9 +27,9 @@ pub(crate) fn parameters_for_driver<'a>(
 
 /// Returns the first unknown parameter that starts with `csi.storage.k8s.io/`.
 ///
-/// After that prefix, a known parameter is one of `known_names`, or one of `secret_purposes`
-/// followed by `-secret-name` or `-secret-namespace`. Without this check, a typing error would
-/// leave a volume without its Secret.
+/// A parameter is known if the rest of its key is in `known_names`, or is a word from
+/// `secret_purposes` followed by `-secret-name` or `-secret-namespace`. Without this check, a
+/// misspelled key would be ignored, and the driver would not get its Secret.
 pub(crate) fn find_unknown_parameter<'a>(
     parameters: &'a BTreeMap<String, String>,
     known_names: &[&str],

@@ -34,7 +34,8 @@ pub(crate) struct VolumeSecretRefs {
 
 /// The values for placeholders such as `${pvc.name}` in the Secret parameters of a StorageClass.
 ///
-/// The author of a PVC can choose its name and annotations, but not its namespace.
+/// The PVC's name and annotations may be used only in the name of a Secret and not in its
+/// namespace, because the author of the PVC can choose them freely.
 pub(crate) struct PlaceholderValues<'a> {
     pub(crate) pv_name: &'a str,
     pub(crate) pvc_namespace: &'a str,
@@ -42,7 +43,8 @@ pub(crate) struct PlaceholderValues<'a> {
     pub(crate) pvc_annotations: &'a BTreeMap<String, String>,
 }
 
-/// The name and namespace of a Secret as a class specifies them, with unexpanded placeholders.
+/// The name and namespace of a Secret as written in a StorageClass or snapshot class. They may
+/// still contain placeholders such as `${pvc.name}`.
 struct SecretTemplates<'a> {
     name: &'a str,
     namespace: &'a str,
@@ -51,7 +53,8 @@ struct SecretTemplates<'a> {
 impl VolumeSecretRefs {
     /// Builds the Secret references from the parameters of a StorageClass.
     ///
-    /// Fails if a reserved parameter is unknown, or if a reference is incomplete or invalid.
+    /// Fails if a parameter that starts with `csi.storage.k8s.io/` is unknown, or if the name or
+    /// namespace of a Secret is missing or invalid.
     pub(crate) fn from_parameters(
         parameters: &BTreeMap<String, String>,
         values: &PlaceholderValues<'_>,
@@ -111,7 +114,7 @@ pub(crate) fn secret_ref_from_annotations(
 
 /// Reads the data of a Secret from the API server. Secrets are never cached.
 ///
-/// Returns an empty map if `reference` is None or incomplete.
+/// Returns an empty map if `reference` is None, or lacks the name or the namespace.
 pub(crate) async fn read_secret(
     client: &Client,
     reference: Option<&SecretReference>,
@@ -134,10 +137,11 @@ pub(crate) async fn read_secret(
     Ok(data)
 }
 
-/// Returns the Secret for looking up an existing snapshot or group snapshot, as the parameters of a
-/// snapshot class name it.
+/// Returns the Secret for ListSnapshots or GetVolumeGroupSnapshot that the parameters of a snapshot
+/// class name, or None if they name no Secret.
 ///
-/// The parameters can contain one placeholder, which stands for the name of the content object.
+/// In the Secret's name and namespace, the placeholder `content_placeholder` is replaced with
+/// `content_name`, the name of the VolumeSnapshotContent or VolumeGroupSnapshotContent.
 pub(crate) fn snapshot_lookup_secret_ref(
     parameters: &BTreeMap<String, String>,
     purpose: &str,
@@ -155,8 +159,9 @@ pub(crate) fn snapshot_lookup_secret_ref(
     validated_secret_ref(name, namespace).map(Some)
 }
 
-/// Returns the Secret that a StorageClass names for one purpose, such as `node-stage`, or else the
-/// StorageClass's default Secret for all purposes.
+/// Returns the Secret that a StorageClass names in `csi.storage.k8s.io/PURPOSE-secret-name`, where
+/// `purpose` is a word such as `node-stage`. Falls back to the default Secret in
+/// `csi.storage.k8s.io/secret-name`.
 ///
 /// `deprecated_prefix` is the start of the older parameter names, such as `csiNodeStageSecret`.
 fn secret_ref_for_purpose(

@@ -24,14 +24,15 @@ use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::volumes::driver_info::DriverInfo;
 
-/// How long the topologies of the nodes are cached. PVCs often come in bursts, and nodes seldom
-/// change.
+/// How long the topologies of the nodes are cached. Many PVCs are often created at the same time,
+/// and nodes seldom change.
 const NODE_CACHE_MAX_AGE: Duration = Duration::from_secs(10);
 
-/// The advice in the error for a driver that has registered no topology.
+/// The advice that is added to the error message if the driver has not registered any topology keys
+/// in a CSINode.
 ///
 /// Some drivers declare the topology capability, but report no topology by default. Their Helm
-/// charts set this flag.
+/// charts set `--feature-gates=Topology=false`.
 const NO_TOPOLOGY_HINT: &str = "if it never reports one, set --feature-gates=Topology=false";
 
 /// One topology, such as a zone or a rack, described by the labels that its nodes share.
@@ -40,7 +41,8 @@ type TopologySegments = BTreeMap<String, String>;
 /// The topologies in which the driver may create a volume, and the order of preference.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct AccessibilityRequirements {
-    /// The topologies from which the driver may choose. CSI calls them `requisite`.
+    /// The topologies, such as zones, in which the driver may create the volume. CSI calls them
+    /// `requisite`.
     allowed: Vec<TopologySegments>,
     /// The allowed topologies in the order in which the driver should try them.
     preferred: Vec<TopologySegments>,
@@ -64,14 +66,15 @@ struct NodeLocation {
     node_name: String,
     /// The topology keys that the driver has registered in the node's CSINode.
     keys: BTreeSet<String>,
-    /// The labels of the node that have one of the topology keys.
+    /// The node's labels whose keys the driver has registered as topology keys.
     labels: BTreeMap<String, String>,
 }
 
 impl NodeLocation {
     /// Returns the node's labels for the given topology keys.
     ///
-    /// Returns None if the driver has not registered a key on this node, or if a label is missing.
+    /// Returns None if any of the keys is not registered by the driver on this node, or is missing
+    /// from the node's labels.
     fn segments_for_keys(&self, keys: &BTreeSet<String>) -> Option<TopologySegments> {
         if !keys.is_subset(&self.keys) {
             return None;
@@ -115,13 +118,15 @@ pub(crate) struct TopologyRequest<'a> {
     pub(crate) allowed_topologies: &'a [TopologySelectorTerm],
     /// Whether only the topology of the selected node is allowed (`--strict-topology`).
     pub(crate) is_strict: bool,
-    /// Whether the request for a PVC without a selected node lists all topologies of the cluster
-    /// (`--immediate-topology`).
+    /// Whether CreateVolume gets all topologies of the cluster as its requirement if the PVC has no
+    /// selected node (`--immediate-topology`). If false, only the StorageClass can restrict the
+    /// topology.
     pub(crate) uses_immediate_topology: bool,
 }
 
 impl TopologyRequest<'_> {
-    /// Computes the topology requirements of the new volume, given the locations of the nodes.
+    /// Computes the topology requirements of the new volume, given the topology labels of the
+    /// nodes.
     ///
     /// Returns None if CreateVolume needs no topology requirements.
     fn requirements_among(
@@ -152,7 +157,8 @@ impl TopologyRequest<'_> {
         Ok(Some(AccessibilityRequirements { allowed, preferred }))
     }
 
-    /// Returns the topologies from which the driver may choose. An empty set means no restriction.
+    /// Returns the topologies, such as zones, in which the driver may create the new volume. An
+    /// empty set means no restriction.
     fn requisite_topologies(
         self,
         selected_node: Option<&SelectedNodeTopology<'_>>,
@@ -209,7 +215,8 @@ pub(crate) fn check_allowed_topologies(
     Err("the StorageClass does not allow volumes on this node".to_owned())
 }
 
-/// Returns whether a node is in a topology, which means that the node has all of its labels.
+/// Returns whether a node is in a topology, which means that the node has all labels of that
+/// topology.
 fn topology_contains_node(topology: &TopologySegments, node_labels: &TopologySegments) -> bool {
     topology.iter().all(|(key, value)| node_labels.get(key) == Some(value))
 }
@@ -242,9 +249,9 @@ fn topologies_of_term(term: &TopologySelectorTerm) -> Vec<TopologySegments> {
 
 /// Hashes the name of a PVC to choose its preferred topology, as external-provisioner does.
 ///
-/// The PVCs of a StatefulSet are named `TEMPLATE-SET-ORDINAL`, such as `data-web-1`. The hash
-/// ignores the template and adds the ordinal. So the PVCs of one pod prefer the same topology, and
-/// the pods are spread over different topologies.
+/// The PVCs of a StatefulSet are named `TEMPLATE-SET-ORDINAL`, such as `data-web-1`. The result is
+/// the hash of `SET` plus the number `ORDINAL`. So the PVCs of one pod prefer the same topology,
+/// and the pods are spread over different topologies.
 fn spreading_hash(pvc_name: &str) -> u32 {
     let mut hashed_name = pvc_name;
     let mut ordinal = 0;
@@ -263,14 +270,17 @@ fn spreading_hash(pvc_name: &str) -> u32 {
 /// A short-lived cache of the topologies of all nodes, read from the Node and CSINode objects.
 #[derive(Default)]
 pub(crate) struct NodeLocationCache {
-    /// The locations of all nodes, and the time when they were read.
+    /// The time when the nodes were last read, and the topology keys and labels of each node. None
+    /// if nothing is cached.
     cached: PriorityMutex<Option<(Instant, Arc<[NodeLocation]>)>>,
-    /// Whether the next lookup has to read the nodes again, even if the cache has not expired.
+    /// Whether the cached topologies of the nodes are outdated, so that the next lookup has to read
+    /// the nodes again even if the cache has not expired.
     is_invalidated: AtomicBool,
 }
 
 impl NodeLocationCache {
-    /// Makes the next lookup read the nodes from the API server again.
+    /// Marks the cached topologies of the nodes as outdated, so that the next lookup reads the
+    /// nodes from the API server again.
     pub(crate) fn invalidate(&self) {
         self.is_invalidated.store(true, Ordering::Relaxed);
     }
@@ -290,9 +300,10 @@ impl NodeLocationCache {
         Ok(topologies.into_iter().map(|segments| Topology { segments }).collect())
     }
 
-    /// Returns whether the cache already has a CSINode's node, with the same topology keys.
+    /// Returns whether a CSINode has the same topology keys for the driver as the cached entry for
+    /// its node.
     ///
-    /// Returns false while the cache is empty or locked.
+    /// Returns false if the node is not in the cache, or if another task holds the cache's lock.
     pub(crate) fn is_csi_node_unchanged(&self, csi_node: &CSINode, driver: &DriverInfo) -> bool {
         let new_keys = node_location(None, csi_node, driver).keys;
         let Ok(cached) = self.cached.try_lock() else { return false };
@@ -335,7 +346,8 @@ impl NodeLocationCache {
         Ok(request.requirements_among(&self.all_locations(client, driver).await?)?)
     }
 
-    /// Returns the locations of all nodes, from the cache or else from the API server.
+    /// Returns the topology keys and labels of all nodes, from the cache or else from the API
+    /// server.
     async fn all_locations(
         &self,
         client: &Client,
@@ -372,7 +384,8 @@ impl NodeLocationCache {
     }
 }
 
-/// Builds the location of a node from its labels and the driver's topology keys in its CSINode.
+/// Collects the topology keys that the driver has registered in a CSINode, and the node's labels
+/// for those keys.
 fn node_location(
     node_labels: Option<TopologySegments>,
     csi_node: &CSINode,
@@ -392,8 +405,8 @@ mod tests {
 
     use super::*;
 
-    /// Parses descriptions of nodes in the form `name zone rack`. A dash means that the driver does
-    /// not use that label on the node.
+    /// Builds test nodes from strings of the form `NAME ZONE RACK`. A dash in place of the zone or
+    /// rack means that the node does not have that topology label.
     fn parse_locations(nodes: &[&str]) -> Vec<NodeLocation> {
         let mut locations = Vec::new();
         for description in nodes {
@@ -418,8 +431,8 @@ mod tests {
         topologies.iter().map(format_topology).collect::<Vec<_>>().join(" ")
     }
 
-    /// Chooses the topology requirements for an example PVC, and describes them as
-    /// `ALLOWED, first PREFERRED`.
+    /// Chooses the topology requirements for an example PVC, and formats them as text. For example,
+    /// `z1 z2, first z2` means that the zones z1 and z2 are allowed, and z2 is preferred.
     fn describe_requirements(
         selected_node: Option<&str>,
         allowed: Value,

@@ -11,14 +11,15 @@ use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::config::resolved::ResolvedConfig;
 
-/// The delay between attempts to find the owner while the API server is unavailable.
+/// The delay between attempts to find the owner object for the CSIStorageCapacity objects, while
+/// the API server is unavailable.
 const API_SERVER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the owner reference for the CSIStorageCapacity objects, or None if they get no owner.
 ///
-/// The configured level says how far above the driver's pod the owner is: 0 is the pod, 1 is its
-/// StatefulSet or ReplicaSet, and 2 is the Deployment. Without a level, the owner is the pod, if
-/// the pod's UID is known.
+/// `config.capacity_owner_level` selects the owner: 0 is the driver's pod, 1 is the pod's
+/// StatefulSet or ReplicaSet, and 2 is the Deployment. If no level is set, the owner is the pod,
+/// provided that the pod's UID is known.
 pub(super) async fn find_owner(
     client: &Client,
     namespace: &str,
@@ -59,8 +60,8 @@ fn pod_reference(config: &ResolvedConfig) -> Option<OwnerReference> {
     })
 }
 
-/// Follows the controller references upwards from an object, and returns the owner that is `levels`
-/// steps above it. Returns None if an object on the way has no controller.
+/// Follows the owner references with `controller: true` upwards from an object, and returns the
+/// owner that is `levels` steps above the object. Returns None if the chain of owners ends earlier.
 async fn find_ancestor(
     client: &Client,
     namespace: &str,

@@ -26,10 +26,11 @@ pub(super) struct CapacityKey {
 pub(super) struct PublishedCapacities<'a> {
     api: &'a Api<CSIStorageCapacity>,
     driver: &'a DriverInfo,
-    /// The owner reference that each object gets. If it is None, objects keep their current owner.
+    /// The owner reference to set on each CSIStorageCapacity object. If it is None, the objects
+    /// keep their current owner.
     owner: Option<&'a OwnerReference>,
     objects: BTreeMap<CapacityKey, PublishedCapacity>,
-    /// The names of duplicate or obsolete objects that still have to be deleted.
+    /// The names of duplicate or obsolete CSIStorageCapacity objects that still have to be deleted.
     names_to_delete: Vec<String>,
 }
 
@@ -40,12 +41,13 @@ struct PublishedCapacity {
     /// The capacity and the maximum volume size in bytes. They are compared as numbers, because
     /// the API server may format the same size differently.
     sizes: [Option<i64>; 2],
-    /// Whether the object's owner references need no change.
+    /// Whether the CSIStorageCapacity object already has the configured owner. Also true if no
+    /// owner is configured.
     has_correct_owner: bool,
 }
 
 impl<'a> PublishedCapacities<'a> {
-    /// Lists the CSIStorageCapacity objects that have this process's ownership labels.
+    /// Lists the CSIStorageCapacity objects whose labels say that this process manages them.
     ///
     /// If `owner` is None, the objects keep their current owner.
     pub(super) async fn read_from_api(
@@ -70,7 +72,8 @@ impl<'a> PublishedCapacities<'a> {
         self.objects.contains_key(key)
     }
 
-    /// Returns whether the watch shows exactly the recorded objects, in the same resource versions.
+    /// Returns whether the CSIStorageCapacity objects in memory are still current: a watch reports
+    /// the same objects, with the same resource versions.
     pub(super) fn matches_watch(&self, watched_versions: &WatchIndex<String>) -> bool {
         let has_same_version = |object: &PublishedCapacity| {
             watched_versions.get(&object.name) == object.resource_version
@@ -94,7 +97,8 @@ impl<'a> PublishedCapacities<'a> {
         Ok(())
     }
 
-    /// Creates or updates the CSIStorageCapacity object for a key, unless it is already up to date.
+    /// Writes a GetCapacity response into the CSIStorageCapacity object for one StorageClass and
+    /// topology segment. Creates the object if it is missing, and does nothing if it is up to date.
     pub(super) async fn publish(
         &mut self,
         key: &CapacityKey,
@@ -121,7 +125,8 @@ impl<'a> PublishedCapacities<'a> {
         Ok(())
     }
 
-    /// Reads one CSIStorageCapacity object, and returns a conflict if it no longer exists.
+    /// Reads one CSIStorageCapacity object. Fails with `ReconcileError::Conflict` if the object no
+    /// longer exists.
     ///
     /// This uses a list request, because not all Helm charts grant the RBAC permission `get`.
     async fn read_object(&self, name: &str) -> Result<CSIStorageCapacity, ReconcileError> {
@@ -130,7 +135,8 @@ impl<'a> PublishedCapacities<'a> {
         items.into_iter().find(|object| object.name_any() == name).ok_or(ReconcileError::Conflict)
     }
 
-    /// Builds a CSIStorageCapacity object for a key, without sizes and without an owner.
+    /// Builds a CSIStorageCapacity object for one StorageClass and topology segment, without sizes
+    /// and without an owner.
     fn new_object(&self, key: CapacityKey) -> CSIStorageCapacity {
         let match_labels = Some(key.topology_labels.into_iter().collect());
         CSIStorageCapacity {
@@ -145,7 +151,8 @@ impl<'a> PublishedCapacities<'a> {
         }
     }
 
-    /// Records a CSIStorageCapacity object, and returns the earlier record with the same key.
+    /// Remembers a CSIStorageCapacity object in memory. Returns the entry that was stored before
+    /// for the same StorageClass and topology segment, if there was one.
     fn record_object(&mut self, object: CSIStorageCapacity) -> Option<PublishedCapacity> {
         let record = PublishedCapacity {
             name: object.name_any(),

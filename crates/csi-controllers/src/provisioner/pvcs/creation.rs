@@ -34,10 +34,11 @@ use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::{csi_conversion, secrets};
 
 impl PvcReconciler {
-    /// Records a request as unfinished, calls CreateVolume, and creates the PV.
+    /// Calls CreateVolume for a PVC, and creates the PV. The request is saved before the call, so
+    /// that it can be repeated if the response is lost.
     ///
-    /// Returns true if a new PV was created. Returns false if the request has ended without a new
-    /// PV, for example because the PVC has moved to another node.
+    /// Returns true if a new PV was created. Returns false if this process no longer has to create
+    /// the PV, for example because another node was selected for the PVC.
     pub(super) async fn create_volume(
         &self,
         request: &Arc<ProvisioningRequest>,
@@ -69,10 +70,11 @@ impl PvcReconciler {
         }
     }
 
-    /// Handles an error from CreateVolume, and decides on which node the PVC is tried next.
+    /// Handles an error from CreateVolume. Depending on the error, the PVC keeps its selected node,
+    /// goes back to the scheduler, or gets the node that stores its data source.
     ///
-    /// Succeeds only if the PVC has moved to the node of its source, or no longer needs this
-    /// volume. Otherwise returns the error for the user.
+    /// Returns Ok if the PVC got the node of its data source, or no longer needs this volume.
+    /// Otherwise returns the error to show to the user.
     async fn handle_create_error(
         &self,
         request: &ProvisioningRequest,
@@ -148,7 +150,8 @@ impl PvcReconciler {
         Err(reason.into())
     }
 
-    /// Selects the node that has the source of a clone or restore for the PVC, and tells the user.
+    /// Changes the selected node of a PVC to the node that stores the volume or snapshot to copy,
+    /// and emits an event that explains the change.
     async fn move_pvc_to_source_node(
         &self,
         request: &ProvisioningRequest,
@@ -166,11 +169,11 @@ impl PvcReconciler {
         Ok(())
     }
 
-    /// Creates the PV for a volume that the driver has returned, and ends the request. Kubernetes
-    /// then binds the PV to the PVC.
+    /// Creates the PV for a volume that CreateVolume has returned, and forgets the saved
+    /// CreateVolume request. Kubernetes then binds the PV to the PVC.
     ///
     /// Returns whether a new PV was created. No PV is created if the PVC already has a PV, or if
-    /// the PV would endanger the data of another PV.
+    /// the PVC was deleted and another PV refers to the same local volume.
     pub(super) async fn save_as_pv(
         &self,
         request: &Arc<ProvisioningRequest>,
@@ -248,7 +251,8 @@ impl PvcReconciler {
     /// Builds the PV for a new volume, as an in-tree PV if the StorageClass names an in-tree
     /// plugin.
     ///
-    /// Fails if the PVC cannot use the volume.
+    /// Fails if the volume is smaller than the PVC requests, is empty although it should be a clone
+    /// or restore, or cannot be described by an in-tree PV.
     fn build_pv(
         &self,
         request: &ProvisioningRequest,
@@ -266,10 +270,12 @@ impl PvcReconciler {
         Ok(Box::new(pv))
     }
 
-    /// Ends a request whose PVC already has a PV.
+    /// Handles a successful CreateVolume call for a PVC that already has a PV, and forgets the
+    /// saved request.
     ///
-    /// If another node has created a different volume for the same PVC, this node's volume is
-    /// deleted. Any other volume that the PV does not refer to is reported as a possible leak.
+    /// If that PV refers to the new volume, nothing else is needed. If another node has created the
+    /// PV with a different volume, the new volume is deleted. In all other cases, a warning event
+    /// says that the new volume may have leaked.
     async fn finish_with_existing_pv(
         &self,
         request: &ProvisioningRequest,
@@ -301,8 +307,8 @@ impl PvcReconciler {
         self.report_leak(request, Some(&volume_id), "its PV belongs to another node").await
     }
 
-    /// Ends a request with a warning that its volume may exist. The operator then decides whether
-    /// to delete the volume.
+    /// Gives up a CreateVolume request, and emits a warning event that its volume may exist without
+    /// a PV. An administrator then decides whether to delete the volume.
     pub(super) async fn report_leak(
         &self,
         request: &ProvisioningRequest,
@@ -320,10 +326,12 @@ impl PvcReconciler {
         self.protection.finish_request(request).await
     }
 
-    /// Deletes a new volume that its PVC cannot use, and ends the request.
+    /// Deletes a newly created volume that its PVC cannot use, and forgets the saved CreateVolume
+    /// request.
     ///
-    /// If the volume has a PV or may have had one, a possible leak is reported instead. After a
-    /// failure, the request stays unfinished, so the next attempt gets the volume again.
+    /// If the volume has a PV or may have had one, it is not deleted, and a warning event is
+    /// emitted instead. If DeleteVolume fails, the request stays saved, so that the deletion is
+    /// retried.
     async fn delete_unused_volume(
         &self,
         request: &ProvisioningRequest,
@@ -352,8 +360,8 @@ impl PvcReconciler {
     }
 }
 
-/// Converts the API server's error for a new PV into the error for the user. An outage of the API
-/// server stays a transient error.
+/// Converts a failure to create a PV into an error whose message starts with "cannot create the
+/// PV". If the API server was unavailable, the result is still `ApiServerUnavailable`.
 fn pv_creation_error(error: kube::Error) -> ReconcileError {
     match ReconcileError::from_write_error(error) {
         ReconcileError::ApiServerUnavailable(error) => {
@@ -363,7 +371,8 @@ fn pv_creation_error(error: kube::Error) -> ReconcileError {
     }
 }
 
-/// Checks that a new volume is large enough for its PVC, and that a clone or restore is not empty.
+/// Checks that a new volume is large enough for its PVC, and that the driver has filled the volume
+/// from the PVC's data source, if there is one.
 fn check_created_volume(request: &ProvisioningRequest, volume: &Volume) -> Result<(), String> {
     let size = volume.capacity_bytes;
     let requested_size = requested_bytes(&request.spec)?;
@@ -381,7 +390,8 @@ fn check_created_volume(request: &ProvisioningRequest, volume: &Volume) -> Resul
 /// Returns whether a CreateVolume error code can mean that the source of a clone or restore is on
 /// another node.
 ///
-/// Moving the PVC also ties its pod to the source's node, so a transient error is not enough.
+/// If so, the PVC is moved to the node of the source, which also forces its pods to run there.
+/// Codes of transient errors therefore give false.
 fn may_mean_source_on_other_node(code: Code, runs_on_node: bool) -> bool {
     match code {
         Code::NotFound | Code::InvalidArgument => true,
@@ -395,18 +405,22 @@ fn may_mean_source_on_other_node(code: Code, runs_on_node: bool) -> bool {
 /// help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CreateErrorOutcome {
-    /// The driver may have created the volume, or may still be creating it.
+    /// The outcome of CreateVolume is unknown. The driver may have created the volume, or may still
+    /// be creating it.
     Unknown,
-    /// No volume was created. The next attempt may succeed, even after INVALID_ARGUMENT, because
-    /// some drivers return that code for a wrong key in a Secret.
+    /// CreateVolume has failed, and no volume was created.
+    ///
+    /// The call is retried even after INVALID_ARGUMENT, because some drivers return that code for
+    /// wrong credentials, which an administrator can correct.
     Failed,
-    /// No volume was created, but another node may have enough free space.
+    /// CreateVolume has failed for lack of free space, and no volume was created. Another node may
+    /// have enough space.
     NoSpace,
 }
 
 impl CreateErrorOutcome {
-    /// Classifies a gRPC code from CreateVolume. `can_move` says whether the PVC could get another
-    /// node.
+    /// Classifies a gRPC error code from CreateVolume. `can_move` is true if the PVC has a selected
+    /// node, which could be replaced by a node with more free space.
     fn from_code(code: Code, can_move: bool) -> Self {
         match code {
             Code::ResourceExhausted if can_move => Self::NoSpace,

@@ -24,13 +24,16 @@ use crate::runtime::queue::RetryState;
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::secrets;
 
-/// The largest number of earlier CreateVolume calls that are remembered for one PVC. The limit is
-/// needed because a user can change the selected node again and again.
+/// The largest number of earlier CreateVolume calls with an unknown outcome that are remembered for
+/// one PVC. Each change of the PVC's selected node can add a call, so the list needs a limit.
 const MAX_EARLIER_CALLS: usize = 4;
 
 impl PvcReconciler {
-    /// Continues an unfinished request: retries CreateVolume, writes the missing PV, or ends the
-    /// request. Returns whether a new PV was created.
+    /// Continues provisioning a PVC after an earlier CreateVolume call did not lead to a PV.
+    /// Depending on the current state, this repeats the call, only creates the PV, or forgets the
+    /// saved request.
+    ///
+    /// Returns whether a new PV was created.
     pub(super) async fn retry_unfinished(
         &self,
         mut request: ProvisioningRequest,
@@ -103,8 +106,12 @@ impl PvcReconciler {
         self.create_or_repeat_earlier_call(request, pvc_state).await
     }
 
-    /// Calls CreateVolume. If the driver rejects the call, the previous call for the same PVC
-    /// becomes the unfinished request again, and after ALREADY_EXISTS it is repeated at once.
+    /// Calls CreateVolume, and falls back to an earlier call for the same PVC if the driver rejects
+    /// this call.
+    ///
+    /// An earlier call is one that had another node or StorageClass, and whose outcome is unknown.
+    /// After ALREADY_EXISTS, it is repeated at once. After other errors, it is saved for the next
+    /// retry.
     ///
     /// Returns whether a new PV was created.
     async fn create_or_repeat_earlier_call(
@@ -135,8 +142,9 @@ impl PvcReconciler {
         }
     }
 
-    /// Returns the error from reading a request's Secret, if the Secret is missing or invalid and
-    /// the PVC is deleted.
+    /// Checks whether a PVC was deleted and the Secret for its CreateVolume call is missing or
+    /// invalid, as when their namespace is being deleted. If both are true, returns the error about
+    /// the Secret. Otherwise returns None.
     async fn secret_error_of_deleted_pvc(
         &self,
         request: &ProvisioningRequest,
@@ -148,7 +156,8 @@ impl PvcReconciler {
         matches!(pvc, Err(ReconcileError::ObjectDeleted)).then_some(secret_error)
     }
 
-    /// Reads the PVC of a request, and updates its recorded [`PvcState`].
+    /// Reads the PVC for which CreateVolume was called, and remembers whether that PVC is now
+    /// pending, bound or deleted.
     ///
     /// Returns None if the PVC is deleted.
     async fn read_pvc_and_update_state(
@@ -178,9 +187,10 @@ impl PvcReconciler {
     }
 }
 
-/// Replaces an unfinished request with a request for another node or StorageClass.
+/// Replaces a CreateVolume request whose outcome is unknown with a new request for the same PVC,
+/// after the PVC's selected node or StorageClass has changed.
 ///
-/// The returned request remembers the old request as an earlier call.
+/// Returns the new request, with the old request added to its `earlier_calls`.
 fn supersede_request(
     mut old_request: ProvisioningRequest,
     new_request: ProvisioningRequest,
@@ -202,15 +212,17 @@ fn supersede_request(
 enum RetryDecision {
     /// Call CreateVolume again, or write the PV if the driver has already returned the volume.
     Retry,
-    /// End the request, because the volume already has its PV.
+    /// Stop retrying CreateVolume, because the volume already has its PV.
     Finish,
-    /// End the request without touching the volume, and report a possible leak with this reason.
+    /// Stop retrying CreateVolume, leave the volume as it is, and warn that it may have leaked. The
+    /// string is the reason for the warning event.
     ReportLeak(&'static str),
 }
 
-/// Decides whether an unfinished CreateVolume call can safely be retried.
+/// Decides whether a CreateVolume call whose outcome is unknown can safely be repeated.
 ///
-/// `pv_owner` is the owner of the PV that has the volume's name, or None if there is no such PV.
+/// `pv_owner` says which process manages the PV that has the same name as the volume. It is None if
+/// that PV does not exist.
 fn decide_retry(
     pvc_state: PvcState,
     pv_owner: Option<ObjectOwner>,

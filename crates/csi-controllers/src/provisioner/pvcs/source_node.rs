@@ -25,11 +25,11 @@ use crate::runtime::context::ControllerContext;
 use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::topology::check_allowed_topologies;
 
-/// Returns the node that has the source of a clone or restore, or None if the source is not tied to
-/// one node.
+/// Returns the node that stores the volume or snapshot from which a PVC is cloned or restored.
+/// Returns None if that data is not stored on one particular node.
 ///
-/// Fails if that node cannot create the volume now, or if the PVC must not move there from its
-/// `current_node`.
+/// Fails if that node is gone or does not run the driver. If it differs from the PVC's
+/// `current_node`, also fails if it is cordoned, not ready, or not allowed by the StorageClass.
 pub(super) async fn find_usable_source_node(
     context: &ControllerContext,
     source: &ResolvedSource,
@@ -53,8 +53,8 @@ pub(super) async fn find_usable_source_node(
     Ok(Some(node_name))
 }
 
-/// Checks that a PVC may move to a node: the StorageClass allows the node, and the node is neither
-/// cordoned nor unready.
+/// Checks that a node may become the selected node of a PVC: the StorageClass allows the node, and
+/// the node is ready and not cordoned.
 async fn check_node_accepts_pvc(
     context: &ControllerContext,
     node_name: &str,
@@ -117,7 +117,8 @@ async fn node_of_source(
     node_with_labels(context, &labels).await
 }
 
-/// Returns the only node that has the given topology labels, if those labels identify a node.
+/// Returns the name of the node that has the given topology labels. Returns None if several nodes
+/// have them, or if the labels may describe a zone that happens to have only one node.
 async fn node_with_labels(
     context: &ControllerContext,
     labels: &[(String, String)],

@@ -76,8 +76,8 @@ async fn has_node_expansion(context: &ControllerContext) -> Result<bool, Reconci
     Ok(capabilities.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume))
 }
 
-/// Returns the number of bytes by which a volume will still grow, because its PV already has a new
-/// size and the kubelet has not expanded the volume yet.
+/// Returns the number of bytes by which the kubelet still has to expand a volume whose PV already
+/// shows the new size. Returns 0 if no expansion is pending.
 async fn reserved_bytes(client: &Client, pv: &PersistentVolume) -> Result<i64, ReconcileError> {
     let Some(old_size) = pv.annotations().get(PRE_RESIZE_CAPACITY_ANNOTATION) else { return Ok(0) };
     let Some(old_bytes) = quantity_to_bytes(&Quantity(old_size.clone())) else { return Ok(0) };

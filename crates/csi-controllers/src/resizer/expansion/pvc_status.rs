@@ -12,7 +12,7 @@ use crate::api::quantity::quantity_to_bytes;
 /// The PV annotation that holds the old size while the kubelet has not expanded the volume yet.
 pub(super) const PRE_RESIZE_CAPACITY_ANNOTATION: &str =
     "volume.alpha.kubernetes.io/pre-resize-capacity";
-/// The key of the volume size in the resource maps of PVCs and PVs.
+/// The key under which PVCs and PVs store their size, as in `spec.resources.requests.storage`.
 const STORAGE_RESOURCE: &str = "storage";
 /// The PVC annotation that tells the kubelet that the volume needs no expansion on the node.
 const NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: &str =
@@ -21,9 +21,10 @@ const NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: &str =
 const RESIZING_CONDITION: &str = "Resizing";
 const RESIZE_ERROR_CONDITION: &str = "ControllerResizeError";
 const FILESYSTEM_PENDING_CONDITION: &str = "FileSystemResizePending";
-/// The message of the condition `FileSystemResizePending`, in the same words as external-resizer's.
+/// The message of the PVC condition `FileSystemResizePending`. The upstream external-resizer uses
+/// the same text.
 ///
-/// Despite this text, the kubelet also expands the volumes of running pods.
+/// The text mentions restarting a pod, but the kubelet also expands the volumes of running pods.
 const FILESYSTEM_PENDING_MESSAGE: &str =
     "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
 /// The types of all PVC conditions that belong to an expansion. The resizer writes the first three,
@@ -37,7 +38,8 @@ pub(super) enum ExpansionProgress<'a> {
     Begun,
     /// The expansion has failed with this message, but a retry may succeed.
     Failed(&'a str),
-    /// The expansion has failed with this message, and cannot succeed unless something changes.
+    /// The expansion has failed with this message, and a retry cannot succeed until, for example,
+    /// the user requests a smaller size or space is freed.
     Infeasible(&'a str),
     /// The kubelet has to finish the expansion on the node.
     NodePending,
@@ -59,8 +61,8 @@ fn allocated_size(pvc: &PersistentVolumeClaim) -> Option<&Quantity> {
     pvc.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE_RESOURCE)
 }
 
-/// Returns whether the resizer can ignore a PVC, because the PVC has no volume yet or has never
-/// requested more than its actual size.
+/// Returns whether the resizer can ignore a PVC. That is true if the PVC has no volume yet, or if
+/// its volume is large enough and the PVC's status shows no earlier expansion.
 pub(super) fn needs_no_expansion(pvc: &PersistentVolumeClaim) -> bool {
     let Some(actual_bytes) = actual_size(pvc).and_then(quantity_to_bytes) else { return true };
     let requested_bytes = requested_size(pvc).and_then(quantity_to_bytes);
@@ -114,8 +116,9 @@ pub(super) fn is_used_by_pod(pvc: &PersistentVolumeClaim, pod: &DynamicObject) -
 ///
 /// Returns None if the volume is large enough, or if the kubelet is working on the expansion.
 ///
-/// A driver with ControllerExpandVolume may still be working on an earlier size, which has to be
-/// finished first. With other drivers, nothing begins before the PV has its new size.
+/// The result is usually the size that the PVC requests. It is the size of an earlier expansion if
+/// that expansion has to be finished first, for example because ControllerExpandVolume may still be
+/// running. `has_controller_expansion` says whether the driver supports that call.
 pub(super) fn next_target_size<'a>(
     pvc: &'a PersistentVolumeClaim,
     pv: &PersistentVolume,
@@ -216,8 +219,9 @@ mod tests {
 
     use super::*;
 
-    /// Builds a bound PVC with the given sizes and resize status. An empty `allocated` or
-    /// `resize_status` is left out.
+    /// Builds a bound PVC from its requested size, its actual size, its `allocatedResources` and
+    /// its `allocatedResourceStatuses`. If `allocated` or `resize_status` is an empty string, that
+    /// field is not set.
     fn bound_pvc(
         requested: &str,
         actual: &str,
@@ -243,7 +247,7 @@ mod tests {
         from_value(json!({"metadata": {}, "spec": {"capacity": {"storage": size}}})).unwrap()
     }
 
-    /// The first ten cases come from a test in external-resizer.
+    /// The first ten rows of this test's table come from a test in the upstream external-resizer.
     #[test]
     fn the_next_target_size_depends_on_the_sizes_and_the_resize_status_of_the_pvc() {
         let final_error = "ControllerResizeInProgress with an error";

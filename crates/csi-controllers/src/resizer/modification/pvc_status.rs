@@ -1,4 +1,6 @@
 //! Reads the state of a modification from a PVC, and builds the patches that update its status.
+//!
+//! A "modification" is the change of a volume to another VolumeAttributesClass.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition};
 use serde_json::{Value, json};
@@ -9,22 +11,24 @@ use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 
 const MODIFYING_CONDITION: &str = "ModifyingVolume";
 const MODIFY_ERROR_CONDITION: &str = "ModifyVolumeError";
-/// The types of all PVC conditions that belong to a modification.
+/// The types of the PVC conditions that describe a change of the VolumeAttributesClass.
 const MODIFICATION_CONDITIONS: [&str; 2] = [MODIFYING_CONDITION, MODIFY_ERROR_CONDITION];
-/// The value of a PVC's `modifyVolumeStatus.status` while a modification runs or is retried.
+/// The value of a PVC's `modifyVolumeStatus.status` while ControllerModifyVolume runs or is
+/// retried.
 const IN_PROGRESS_STATUS: &str = "InProgress";
 
 /// The next action that the resizer has to take for the VolumeAttributesClass of a PVC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ModificationStep<'a> {
     Nothing,
-    /// End a failed modification, because the PVC no longer names a VolumeAttributesClass.
+    /// Give up a failed change of the VolumeAttributesClass, because the PVC no longer names any
+    /// class.
     Cancel,
     /// Apply the named VolumeAttributesClass to the volume.
     Change(&'a str),
 }
 
-/// The stage of a modification that is written into the status of the PVC.
+/// The stage of a VolumeAttributesClass change, which is written into the status of the PVC.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ModificationProgress<'a> {
     /// The VolumeAttributesClass cannot be used yet, for example because it does not exist.
@@ -74,7 +78,8 @@ fn has_final_error(pvc: &PersistentVolumeClaim) -> bool {
     UNKNOWN_OUTCOME_CODES.iter().all(|code| go_code_name(*code) != reason)
 }
 
-/// Builds the merge patch that writes the progress of a modification into a PVC's status.
+/// Builds the merge patch that writes the progress of a VolumeAttributesClass change into a PVC's
+/// status.
 ///
 /// The patch contains the PVC's resource version, so it fails if the PVC has changed since.
 pub(super) fn modification_patch(
@@ -119,7 +124,8 @@ pub(super) fn modification_patch(
     json!({"metadata": {"resourceVersion": pvc.metadata.resource_version}, "status": status})
 }
 
-/// Returns all conditions of a PVC, updated for a modification that is running or has failed.
+/// Returns the conditions of a PVC with `ModifyingVolume` set to `message`. The condition
+/// `ModifyVolumeError` is set if `error` is given, and is removed otherwise.
 fn conditions_while_modifying(
     pvc: &PersistentVolumeClaim,
     message: &str,
@@ -145,8 +151,8 @@ fn conditions_while_modifying(
     conditions
 }
 
-/// Returns the name of a gRPC code as Go spells it, which the upstream sidecars use as the reason
-/// of a condition.
+/// Returns the name that the Go gRPC library uses for a status code, such as `Canceled`. The
+/// upstream external-resizer writes this name into the `reason` of a PVC condition.
 fn go_code_name(code: Code) -> String {
     match code {
         Code::Cancelled => "Canceled".to_owned(),
@@ -162,8 +168,9 @@ mod tests {
 
     /// Builds a bound PVC with a requested and a current VolumeAttributesClass.
     ///
-    /// `state` is the running modification as `STATUS CLASS`, and `error` is the reason of its
-    /// error condition. Both can be empty.
+    /// `state` gives the PVC's `modifyVolumeStatus` as a status and a target class, such as
+    /// `InProgress gold`. `error` is the reason of the condition `ModifyVolumeError`. An empty
+    /// string leaves the field or the condition out.
     fn bound_pvc(
         requested: &str,
         current: &str,
@@ -192,7 +199,8 @@ mod tests {
         .unwrap()
     }
 
-    /// The expected steps are what external-resizer does, including after its own restart.
+    /// The expected results match the behaviour of the upstream external-resizer, including its
+    /// behaviour after a restart.
     #[test]
     fn the_next_modification_step_for_a_pvc_is_the_same_as_in_external_resizer() {
         use ModificationStep::{Cancel, Change, Nothing};

@@ -22,7 +22,8 @@ pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), Strin
     zones::storage_class_to_csi(class, ZONE_KEY)
 }
 
-/// Removes the in-tree source from a PV, translates the node affinity, and returns the CSI source.
+/// Removes `awsElasticBlockStore` from a PV's spec, and returns the equivalent value for
+/// `spec.csi`. Also changes the PV's node affinity to use the CSI driver's zone key.
 pub(super) fn take_as_csi_source(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -40,7 +41,8 @@ pub(super) fn take_as_csi_source(
     })
 }
 
-/// Stores a CSI source in a PV as an in-tree source, and sets the PV's labels and node affinity.
+/// Converts a CSI volume source into `awsElasticBlockStore` in a PV's spec. Also puts the
+/// well-known zone and region keys into the PV's labels and node affinity.
 pub(super) fn set_in_tree_source(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,

@@ -11,7 +11,7 @@ use super::zones;
 
 /// The topology key under which the Azure Disk CSI driver reports the zone.
 const ZONE_KEY: &str = "topology.disk.csi.azure.com/zone";
-/// The only kind of Azure disk that can be translated.
+/// The only value of `azureDisk.kind` for which an in-tree PV can be translated to CSI.
 const MANAGED_DISK_KIND: &str = "Managed";
 
 /// Translates the zones of an in-tree Azure Disk StorageClass for the CSI driver.
@@ -32,7 +32,7 @@ pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), Strin
     Ok(())
 }
 
-/// Removes the in-tree source from a PV, and returns the equivalent CSI source.
+/// Removes `azureDisk` from a PV's spec, and returns the equivalent value for `spec.csi`.
 pub(super) fn take_as_csi_source(
     spec: &mut PersistentVolumeSpec,
 ) -> Result<CSIPersistentVolumeSource, String> {
@@ -57,7 +57,7 @@ pub(super) fn take_as_csi_source(
     })
 }
 
-/// Stores a CSI source in a PV as an in-tree Azure Disk source.
+/// Converts a CSI volume source into `azureDisk` in a PV's spec.
 pub(super) fn set_in_tree_source(
     spec: &mut PersistentVolumeSpec,
     source: CSIPersistentVolumeSource,
@@ -85,7 +85,8 @@ pub(super) fn set_in_tree_source(
     Ok(())
 }
 
-/// Returns the disk name in the URL of a blob or in the resource ID of a managed disk.
+/// Extracts the name of an Azure disk from its URI, which is either the URL of a blob or the
+/// resource ID of a managed disk. Returns None for any other URI.
 fn disk_name_from_uri(uri: &str) -> Option<&str> {
     let is_blob_url = uri.get(..4).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http"));
     let [first_marker, second_marker, last_marker] = if is_blob_url {

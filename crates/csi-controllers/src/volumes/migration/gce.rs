@@ -21,8 +21,8 @@ pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), Strin
     zones::storage_class_to_csi(class, ZONE_KEY)
 }
 
-/// Removes the in-tree source from a PV, translates the node affinity and the access modes, and
-/// returns the CSI source.
+/// Removes `gcePersistentDisk` from a PV's spec, and returns the equivalent value for `spec.csi`.
+/// Also changes the PV's node affinity and access modes to the form that the CSI driver expects.
 pub(super) fn take_as_csi_source(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -47,7 +47,8 @@ pub(super) fn take_as_csi_source(
     })
 }
 
-/// Stores a CSI source in a PV as an in-tree source, and sets the PV's labels and node affinity.
+/// Converts a CSI volume source into `gcePersistentDisk` in a PV's spec. Also puts the well-known
+/// zone and region keys into the PV's labels and node affinity.
 pub(super) fn set_in_tree_source(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
@@ -71,7 +72,8 @@ pub(super) fn set_in_tree_source(
     zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
-/// Fills in the unspecified project and location of a volume handle from the ID of a node.
+/// Replaces an `UNSPECIFIED` project, zone or region in a GCE volume handle with the value from a
+/// CSI node ID.
 pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, String> {
     let disk = GceResourceId::parse(handle)?;
     if disk.project != UNSPECIFIED {
@@ -90,7 +92,7 @@ pub(super) fn repair_handle(handle: &str, node_id: &str) -> Result<String, Strin
 /// The parsed ID of a GCE disk or node. `Display` always formats it as the ID of a disk.
 struct GceResourceId<'a> {
     project: &'a str,
-    /// The kind of the location, which is `zones` or `regions`.
+    /// The word `zones` or `regions`, which says whether the GCE resource is zonal or regional.
     scope: &'a str,
     /// The name of the zone or region.
     location: &'a str,

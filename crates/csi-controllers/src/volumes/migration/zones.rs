@@ -153,9 +153,11 @@ pub(super) fn label_value<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a
     metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-/// Returns the stable or the beta label keys, depending on which zone key a PV uses.
+/// Returns the zone and region label keys that a PV uses: either the stable keys
+/// (`topology.kubernetes.io/...`) or the beta keys (`failure-domain.beta.kubernetes.io/...`).
 ///
-/// The node affinity takes precedence over the labels. The default is the stable keys.
+/// The PV's node affinity is checked first, and then its labels. If neither has a zone key, the
+/// result is the stable keys.
 fn label_keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> TopologyLabelKeys {
     let keys_in_affinity = [STABLE_KEYS, BETA_KEYS]
         .into_iter()
