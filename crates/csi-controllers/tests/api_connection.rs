@@ -311,7 +311,7 @@ async fn run_with_fast_clock<T>(work: impl Future<Output = T>) -> (T, Duration) 
 }
 
 #[tokio::test]
-async fn idle_watches_share_one_connection_and_fail_when_it_stops_responding() {
+async fn watches_without_events_share_one_http2_connection_and_fail_if_the_connection_hangs() {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
     let mut first = Box::pin(start_watch(&client).await);
@@ -339,7 +339,7 @@ async fn idle_watches_share_one_connection_and_fail_when_it_stops_responding() {
 }
 
 #[tokio::test]
-async fn watches_move_to_a_new_connection_if_the_api_server_fails_the_check_request() {
+async fn a_watch_reconnects_if_a_periodic_test_request_on_its_connection_returns_500() {
     let server = TlsServer::start("server", HTTP2).await;
     let mut cluster = crate::TestCluster::start().await;
     let mut config = kube::Config::new(server.url.parse().unwrap());
@@ -360,7 +360,7 @@ async fn watches_move_to_a_new_connection_if_the_api_server_fails_the_check_requ
 }
 
 #[tokio::test]
-async fn a_response_larger_than_64_mib_is_an_error() {
+async fn the_api_client_rejects_a_response_larger_than_64_mib() {
     let server = TlsServer::start("server", HTTP2).await;
     let request = Request::get("/secrets").body(Vec::new()).unwrap();
     let error = server.client(json!({})).await.request_text(request).await.unwrap_err();
@@ -383,7 +383,7 @@ async fn without_http2_a_watch_gets_a_short_timeout_and_fails_if_it_stalls() {
 }
 
 #[tokio::test]
-async fn a_stalled_request_times_out_and_the_next_request_succeeds() {
+async fn a_stalled_api_server_request_times_out_and_the_next_request_succeeds() {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
     request_version(&client).await.unwrap();
@@ -401,7 +401,7 @@ async fn a_stalled_request_times_out_and_the_next_request_succeeds() {
 }
 
 #[tokio::test]
-async fn a_server_certificate_is_accepted_only_if_it_is_trusted_valid_and_for_the_right_name() {
+async fn the_api_server_certificate_must_be_trusted_unexpired_and_issued_for_the_server_name() {
     for (presented, trusted, server_name, expected_error) in [
         ("server", "ca", "", None),
         ("server", "server", "", None),
@@ -426,7 +426,8 @@ async fn a_server_certificate_is_accepted_only_if_it_is_trusted_valid_and_for_th
 }
 
 #[tokio::test]
-async fn logging_in_with_unusable_certificates_or_credentials_fails_with_the_reason() {
+async fn a_kubeconfig_with_invalid_certificates_or_credentials_gives_an_error_that_names_the_problem()
+ {
     let server = TlsServer::start("server", HTTP2).await;
     let chain = fixture_path("client.crt");
     let key = fixture_path("other.key");
@@ -506,7 +507,7 @@ async fn a_replaced_client_certificate_is_used_after_a_minute_even_if_it_is_x509
 }
 
 #[tokio::test]
-async fn an_exec_plugin_runs_again_only_after_a_401_or_when_its_token_has_expired() {
+async fn a_kubeconfig_exec_plugin_runs_again_only_after_a_401_or_when_its_token_has_expired() {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(server.exec_plugin_user(json!({"token": "old"}))).await;
     advance_clock(3600).await;
@@ -531,7 +532,7 @@ async fn an_exec_plugin_runs_again_only_after_a_401_or_when_its_token_has_expire
 }
 
 #[tokio::test]
-async fn the_exec_plugin_runs_only_once_for_all_api_clients_of_the_controllers() {
+async fn the_kubeconfig_exec_plugin_runs_only_once_for_all_api_clients_of_the_controllers() {
     let server = TlsServer::start("server", HTTP2).await;
     let mut cluster = crate::shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;

@@ -18,7 +18,7 @@ fn permanent_fault(request: &'static str, status: u16) -> InjectedFault {
 }
 
 #[tokio::test]
-async fn a_volume_is_still_deleted_after_a_gateway_returns_404_for_its_pv() {
+async fn a_volume_is_deleted_even_if_a_proxy_briefly_returns_a_false_404_for_its_pv() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);
@@ -40,7 +40,7 @@ async fn local_volumes_are_created_and_deleted_if_an_old_etcd_refuses_watches_fr
 }
 
 #[tokio::test]
-async fn a_resync_provisions_a_pvc_that_a_stalled_watch_has_missed() {
+async fn a_periodic_resync_finds_and_provisions_a_pvc_that_a_stalled_watch_has_missed() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--resync=1s");
     cluster.api.stall_watches(Some("persistentvolumeclaims"));
@@ -72,7 +72,7 @@ async fn provisioning_continues_after_an_etcd_restore_rewinds_the_resource_versi
 }
 
 #[tokio::test]
-async fn a_leader_whose_watch_keeps_failing_releases_its_lease_and_reports_that_it_is_stuck() {
+async fn a_leader_whose_pvc_watch_keeps_failing_releases_its_lease_and_fails_its_health_check() {
     const HEALTH_PATH: &str = "/healthz/leader-election";
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
@@ -122,7 +122,8 @@ async fn an_attached_volume_is_not_deleted_even_if_the_watch_has_missed_its_volu
 }
 
 #[tokio::test]
-async fn editing_a_volume_attachment_ends_its_backoff_but_a_status_update_does_not() {
+async fn a_failed_attach_is_retried_at_once_after_an_annotation_edit_but_not_after_a_status_update()
+{
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::internal("wrong password")]);
@@ -138,7 +139,7 @@ async fn editing_a_volume_attachment_ends_its_backoff_but_a_status_update_does_n
 }
 
 #[tokio::test]
-async fn editing_a_pvc_ends_its_backoff() {
+async fn editing_a_pvc_makes_the_provisioner_retry_a_failed_create_volume_at_once() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::internal("wrong password")]);

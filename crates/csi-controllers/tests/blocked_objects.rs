@@ -9,7 +9,8 @@ use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually, expansion, snapshots};
 
 #[tokio::test]
-async fn a_missing_rbac_permission_causes_an_event_and_work_resumes_once_it_is_granted() {
+async fn each_controller_reports_a_missing_rbac_permission_in_an_event_and_continues_once_it_is_granted()
+ {
     let with_new_pvc = async || {
         let cluster = TestCluster::start().await;
         cluster.create_pvc("data", &[]);

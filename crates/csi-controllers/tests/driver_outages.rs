@@ -27,7 +27,8 @@ fn run_controllers_with_unready_driver(cluster: &mut TestCluster) {
 }
 
 #[tokio::test]
-async fn operations_wait_with_an_event_while_the_driver_is_not_ready_and_resume_without_backoff() {
+async fn controllers_emit_a_warning_while_the_driver_is_not_ready_and_call_it_as_soon_as_it_is_ready()
+ {
     let provisioning = TestCluster::start().await;
     provisioning.create_pvc("data", &[]);
     let expansion =
@@ -126,7 +127,8 @@ async fn start_with_failing_pvcs(
 /// or one of the PVCs is deleted. Each scenario has its own test cluster. They all run
 /// concurrently, because an outage is reported only after 20 s.
 #[tokio::test]
-async fn failing_pvcs_in_three_namespaces_are_reported_as_an_outage_until_the_failures_end() {
+async fn create_volume_failures_in_three_namespaces_are_reported_as_a_storage_outage_until_they_stop()
+ {
     type EndOutage = fn(&TestCluster);
     let delete_class: EndOutage = |cluster| cluster.api.delete("storageclasses", "disk");
     let cases: [(Status, EndOutage); 5] = [
@@ -173,7 +175,7 @@ async fn failing_pvcs_in_three_namespaces_are_reported_as_an_outage_until_the_fa
 }
 
 #[tokio::test]
-async fn failing_attaches_or_detaches_for_pvcs_in_three_namespaces_are_reported_as_an_outage() {
+async fn attach_or_detach_failures_for_pvcs_in_three_namespaces_are_reported_as_a_storage_outage() {
     let mut running = Vec::new();
     for method in ["ControllerPublishVolume", "ControllerUnpublishVolume"] {
         let cluster = start_with_failing_driver(
@@ -205,7 +207,7 @@ async fn failing_attaches_or_detaches_for_pvcs_in_three_namespaces_are_reported_
 }
 
 #[tokio::test]
-async fn the_leader_exports_the_upstream_metrics_for_leader_election_and_process_start_time() {
+async fn the_leader_exports_metrics_for_its_leader_election_status_and_its_process_start_time() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     let agent = cluster.run_with_agent().await;
@@ -214,7 +216,7 @@ async fn the_leader_exports_the_upstream_metrics_for_leader_election_and_process
 }
 
 #[tokio::test]
-async fn the_controllers_are_reported_as_paused_if_the_driver_never_responds() {
+async fn a_metric_shows_the_controllers_as_paused_if_the_driver_never_responds_on_its_socket() {
     let mut cluster = TestCluster::start().await;
     let socket = cluster.plugin_options.endpoint.path();
     eventually("the socket exists", || socket.exists()).await;
@@ -225,7 +227,7 @@ async fn the_controllers_are_reported_as_paused_if_the_driver_never_responds() {
 }
 
 #[tokio::test]
-async fn without_leader_election_a_failing_probe_is_reported_as_a_pause_and_retried_with_backoff() {
+async fn if_the_csi_probe_fails_at_startup_the_controllers_emit_an_event_and_retry_with_backoff() {
     let cluster = TestCluster::start().await;
     cluster.driver.readiness.set("array", Readiness::broken("login failed"));
     let agent = cluster.run_with_agent().await;
@@ -239,7 +241,8 @@ async fn without_leader_election_a_failing_probe_is_reported_as_a_pause_and_retr
 }
 
 #[tokio::test]
-async fn gate_on_readiness_can_be_turned_on_and_off_while_the_controllers_run() {
+async fn the_setting_to_wait_for_a_ready_driver_can_be_turned_on_and_off_while_the_controllers_run()
+{
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     let monitor =
@@ -267,7 +270,8 @@ async fn gate_on_readiness_can_be_turned_on_and_off_while_the_controllers_run() 
 }
 
 #[tokio::test]
-async fn restarted_controllers_with_a_ready_driver_withdraw_the_earlier_pause_report() {
+async fn controllers_that_restart_after_the_driver_became_ready_report_that_they_are_no_longer_paused()
+ {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--gate-on-readiness");
     cluster.driver.readiness.set("array", Readiness::waiting("down"));

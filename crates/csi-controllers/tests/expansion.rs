@@ -93,7 +93,7 @@ fn expand_on_node(cluster: &TestCluster, name: &str) {
 }
 
 #[tokio::test]
-async fn an_expansion_on_the_node_finishes_after_a_controller_crash_at_any_request() {
+async fn a_node_only_volume_expansion_finishes_even_if_the_resizer_crashes_at_any_api_request() {
     let is_pending = |cluster: &TestCluster| {
         let pv = cluster.api.get("persistentvolumes", "data").unwrap();
         resize_status_and_pv_size(cluster, "data") == (json!("NodeResizePending"), json!("2Gi"))
@@ -167,7 +167,8 @@ async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_
 }
 
 #[tokio::test]
-async fn an_infeasible_expansion_proceeds_after_the_user_lowers_the_requested_size() {
+async fn an_expansion_that_exceeds_the_free_space_proceeds_after_the_user_lowers_the_requested_size()
+ {
     let cluster = start_resizer("1Ti").await;
     cluster.run_controllers();
     let refused = (json!("ControllerResizeInfeasible"), json!("1Gi"));
@@ -185,8 +186,8 @@ async fn an_infeasible_expansion_proceeds_after_the_user_lowers_the_requested_si
 }
 
 #[tokio::test]
-async fn controller_expand_volume_finishes_after_a_crash_and_is_not_retried_for_an_impossible_size()
-{
+async fn the_resizer_resumes_an_expansion_after_a_crash_but_does_not_retry_after_an_out_of_range_error()
+ {
     let controller_expansion = [ControllerCapability::ExpandVolume];
     let prepare = async || start_resizer_with_capabilities(&controller_expansion, "2Gi").await;
     crash_at_each_request(prepare, |cluster| {
@@ -221,7 +222,7 @@ async fn controller_expand_volume_finishes_after_a_crash_and_is_not_retried_for_
 }
 
 #[tokio::test]
-async fn a_size_that_the_user_corrects_during_controller_expand_volume_is_used_for_the_next_call() {
+async fn if_the_pvc_size_is_lowered_during_a_failing_expand_call_the_next_call_uses_the_new_size() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "10Ti").await;
     // The PVC still names its former provisioner, because it was moved to this volume.
@@ -246,7 +247,8 @@ async fn a_size_that_the_user_corrects_during_controller_expand_volume_is_used_f
 }
 
 #[tokio::test]
-async fn with_handle_volume_inuse_error_expanding_a_volume_in_use_waits_for_its_pod_to_finish() {
+async fn the_handle_volume_inuse_error_flag_delays_retrying_an_expansion_until_the_pod_has_finished()
+ {
     for waits_for_pod in [true, false] {
         let mut cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
@@ -266,7 +268,8 @@ async fn with_handle_volume_inuse_error_expanding_a_volume_in_use_waits_for_its_
 }
 
 #[tokio::test]
-async fn expanding_a_volume_in_use_is_retried_after_the_maximum_backoff_or_a_restart() {
+async fn a_refused_expansion_of_a_volume_in_use_is_retried_after_the_maximum_backoff_or_resizer_restart()
+ {
     for restarts in [false, true] {
         let mut cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
@@ -286,7 +289,8 @@ async fn expanding_a_volume_in_use_is_retried_after_the_maximum_backoff_or_a_res
 }
 
 #[tokio::test]
-async fn an_expansion_to_less_than_the_requested_size_fails_until_the_user_lowers_the_request() {
+async fn an_expansion_fails_if_the_driver_returns_less_than_requested_until_the_pvc_requests_less()
+{
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
     cluster.driver.limit_volume_size(2 << 30);
@@ -303,7 +307,8 @@ async fn an_expansion_to_less_than_the_requested_size_fails_until_the_user_lower
 }
 
 #[tokio::test]
-async fn a_pv_gets_a_smaller_size_that_the_driver_returns_but_the_requested_size_if_it_returns_0() {
+async fn an_expand_response_below_the_pv_capacity_lowers_the_capacity_unless_the_returned_size_is_0()
+ {
     for (reported, expected) in [(512 << 20, "512Mi"), (0, "5Gi")] {
         let cluster =
             start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
@@ -314,7 +319,8 @@ async fn a_pv_gets_a_smaller_size_that_the_driver_returns_but_the_requested_size
 }
 
 #[tokio::test]
-async fn allocated_resources_keeps_the_requested_size_if_the_driver_rounds_the_size_up() {
+async fn the_pvc_field_allocated_resources_keeps_the_requested_size_if_the_driver_rounds_the_size_up()
+ {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "1500Mi").await;
     cluster.run_controllers();

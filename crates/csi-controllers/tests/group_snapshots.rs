@@ -57,7 +57,7 @@ fn delete_group_snapshot(cluster: &TestCluster) {
 }
 
 #[tokio::test]
-async fn a_group_snapshot_becomes_ready_after_a_controller_crash_at_any_request() {
+async fn a_group_snapshot_becomes_ready_even_if_the_snapshotter_crashes_at_any_api_request() {
     crash_at_each_request(
         async || start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await,
         |cluster| {
@@ -87,7 +87,7 @@ async fn deleting_a_group_snapshot_whose_creation_timed_out_leaks_no_snapshots()
 }
 
 #[tokio::test]
-async fn deleting_an_imported_group_snapshot_waits_until_its_secret_exists() {
+async fn deleting_a_pre_provisioned_group_snapshot_waits_until_its_deletion_secret_exists() {
     let handles = json!({"volumeGroupSnapshotHandle": "old", "volumeSnapshotHandles": ["id of a"]});
     let cluster = start_with_group_snapshot(json!({"groupSnapshotHandles": handles})).await;
     // The cluster has only the older version of the API.
@@ -126,7 +126,8 @@ async fn group_snapshots_work_even_if_the_first_capabilities_call_fails() {
 }
 
 #[tokio::test]
-async fn without_list_snapshots_a_member_snapshot_becomes_ready_when_its_group_is_ready() {
+async fn if_the_driver_cannot_list_snapshots_a_group_member_becomes_ready_when_its_group_is_ready()
+{
     let mut cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     let socket = cluster.directory.path().join("simple.sock");
     (cluster.driver, cluster.stop_driver) = fake_driver::FakeDriver::start_with_name(

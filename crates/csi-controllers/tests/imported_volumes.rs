@@ -42,7 +42,8 @@ pub(crate) fn import_volume(cluster: &TestCluster, pvc_name: &str, reclaim_polic
 }
 
 #[tokio::test]
-async fn binding_a_pvc_by_hand_after_a_timeout_stops_create_volume_and_reports_a_possible_leak() {
+async fn manually_binding_a_pvc_after_create_volume_timed_out_stops_retries_and_warns_of_a_volume_leak()
+ {
     for is_deleted in [false, true] {
         for cluster in start_local_and_shared_clusters().await {
             let name = provisioned_pv_name(&cluster);
@@ -81,7 +82,7 @@ async fn a_volume_that_gets_a_handwritten_pv_during_create_volume_is_not_deleted
 }
 
 #[tokio::test]
-async fn a_volume_with_two_pvs_is_deleted_only_with_its_last_pv() {
+async fn a_volume_that_two_pvs_refer_to_is_deleted_only_when_both_pvs_are_released() {
     for cluster in start_local_and_shared_clusters().await {
         cluster.run_controllers();
         eventually("the PVC is bound", || cluster.is_bound("data")).await;
@@ -97,7 +98,8 @@ async fn a_volume_with_two_pvs_is_deleted_only_with_its_last_pv() {
 }
 
 #[tokio::test]
-async fn an_unfinished_volume_whose_pvc_is_deleted_during_a_restart_is_reported_and_not_deleted() {
+async fn deleting_a_half_provisioned_pvc_while_the_provisioner_is_down_causes_a_volume_leak_warning()
+ {
     let [local, mut shared] = start_local_and_shared_clusters().await;
     local.api.forbid("POST persistentvolumes");
     // With shared storage, another replica may have created the PV even after a mere timeout.
@@ -120,7 +122,7 @@ async fn an_unfinished_volume_whose_pvc_is_deleted_during_a_restart_is_reported_
 }
 
 #[tokio::test]
-async fn a_second_pv_prevents_deleting_a_local_volume_unless_its_affinity_excludes_the_node() {
+async fn a_local_volume_is_kept_if_a_second_pv_has_its_handle_unless_that_pv_is_for_another_node() {
     let affinity_to = |key, node| {
         let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});
         json!({"required": {"nodeSelectorTerms": [term]}})
@@ -162,7 +164,7 @@ async fn a_second_pv_prevents_deleting_a_local_volume_unless_its_affinity_exclud
 }
 
 #[tokio::test]
-async fn a_volume_is_not_deleted_while_it_is_attached_through_a_second_released_pv() {
+async fn a_volume_with_two_released_pvs_is_not_deleted_while_one_of_them_has_a_volume_attachment() {
     let [_, cluster] = start_local_and_shared_clusters().await;
     let spec = json!({"attacher": DRIVER_NAME, "source": {"persistentVolumeName": "by-hand"}});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
@@ -177,8 +179,8 @@ async fn a_volume_is_not_deleted_while_it_is_attached_through_a_second_released_
 }
 
 #[tokio::test]
-async fn a_final_create_volume_error_after_a_timeout_reports_a_possible_leak_if_the_pvc_is_deleted()
-{
+async fn a_volume_leak_warning_is_emitted_if_create_volume_for_a_deleted_pvc_times_out_and_then_fails()
+ {
     let cluster = TestCluster::start().await;
     cluster.driver.fail_next_calls([Status::deadline_exceeded("slow"), Status::internal("broken")]);
     cluster.driver.block_calls();

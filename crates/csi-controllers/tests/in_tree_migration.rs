@@ -48,7 +48,8 @@ async fn request_attach_and_expansion(cluster: &TestCluster, driver: &str) {
 }
 
 #[tokio::test]
-async fn a_new_gce_disk_is_reported_as_a_leak_if_its_pv_refers_to_the_same_name_in_another_zone() {
+async fn a_new_gce_disk_is_reported_as_leaked_if_the_pvc_got_a_pv_for_a_same_named_disk_in_another_zone()
+ {
     let driver = "pd.csi.storage.gke.io";
     let cluster = start_with_in_tree_pvc(driver, driver).await;
     cluster.driver.block_calls();
@@ -79,7 +80,8 @@ async fn an_in_tree_ebs_volume_is_created_attached_expanded_and_deleted_through_
 }
 
 #[tokio::test]
-async fn the_volume_attachment_of_a_replaced_ebs_pv_neither_attaches_nor_detaches_the_new_disk() {
+async fn if_an_ebs_pv_is_recreated_for_a_new_disk_its_old_volume_attachment_never_touches_the_new_disk()
+ {
     let driver = "ebs.csi.aws.com";
     // Kubernetes gives this name to the VolumeAttachment of `vol-old` on `node-1`.
     let name = "csi-51dc15a07a207f1b16c98976fea36fbc1eda5c0d31829e3fd5567e0bb78f171e";

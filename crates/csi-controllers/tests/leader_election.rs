@@ -71,7 +71,7 @@ async fn provision(cluster: &TestCluster, pvc_name: &str) {
 }
 
 #[tokio::test]
-async fn only_the_leader_provisions_and_another_replica_takes_over_when_it_stops() {
+async fn only_the_leader_provisions_volumes_and_another_replica_takes_over_when_the_leader_stops() {
     let [first, second] = start_two_replicas(
         "--leader-election-lease-duration=137s --leader-election-labels=app:disk",
     )
@@ -92,7 +92,7 @@ async fn only_the_leader_provisions_and_another_replica_takes_over_when_it_stops
 }
 
 #[tokio::test]
-async fn a_stopping_leader_keeps_its_lease_despite_conflicts_until_its_running_call_finishes() {
+async fn a_leader_that_shuts_down_keeps_renewing_its_lease_until_its_create_volume_call_finishes() {
     let [first, second] = start_two_replicas(FAST_RETRY_FLAG).await;
     let leader = run_replica(&first, &first).await;
     let standby = run_replica(&second, &first).await;
@@ -160,7 +160,8 @@ async fn a_replica_with_a_ready_driver_takes_the_lease_from_a_leader_whose_drive
 }
 
 #[tokio::test]
-async fn an_unfinished_volume_whose_pvc_is_deleted_after_a_leader_change_is_reported_as_a_leak() {
+async fn a_volume_leak_warning_is_emitted_if_a_half_provisioned_pvc_is_deleted_after_a_leader_change()
+ {
     let [first, second] = start_two_replicas(&format!(
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
     ))
@@ -182,7 +183,8 @@ async fn an_unfinished_volume_whose_pvc_is_deleted_after_a_leader_change_is_repo
 }
 
 #[tokio::test]
-async fn the_unfinished_volume_of_a_deleted_pvc_is_cleaned_up_and_does_not_block_a_leader_change() {
+async fn the_volume_of_a_pvc_deleted_after_create_volume_timed_out_is_deleted_despite_a_leader_change()
+ {
     let [first, second] = start_two_replicas(&format!(
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
     ))
@@ -203,7 +205,8 @@ async fn the_unfinished_volume_of_a_deleted_pvc_is_cleaned_up_and_does_not_block
 }
 
 #[tokio::test]
-async fn a_former_leader_retries_create_volume_for_a_deleted_pvc_even_if_pvcs_cannot_be_read() {
+async fn a_former_leader_repeats_a_timed_out_create_volume_of_a_deleted_pvc_even_if_reading_pvcs_fails()
+ {
     let [first, second] = start_two_replicas(&format!(
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
     ))

@@ -51,7 +51,8 @@ async fn start_with_refused_clone(source_node: &str, is_central: bool, code: Cod
 }
 
 #[tokio::test]
-async fn a_refused_clone_moves_to_the_node_of_its_source_only_for_errors_about_the_location() {
+async fn the_create_volume_error_code_decides_whether_a_clone_pvc_moves_to_the_node_of_its_source()
+{
     let moved = "SourceNodeSelected";
     let failed = "ProvisioningFailed";
     for (source_node, is_central, code, selected, event, text) in [
@@ -70,7 +71,7 @@ async fn a_refused_clone_moves_to_the_node_of_its_source_only_for_errors_about_t
 }
 
 #[tokio::test]
-async fn with_node_deployment_a_clone_on_a_full_node_goes_back_to_the_scheduler() {
+async fn with_the_node_deployment_flag_a_clone_pvc_is_rescheduled_if_its_node_lacks_free_space() {
     for source_node in ["node-1", "removed"] {
         let mut cluster =
             start_with_refused_clone(source_node, false, Code::ResourceExhausted).await;
@@ -82,7 +83,7 @@ async fn with_node_deployment_a_clone_on_a_full_node_goes_back_to_the_scheduler(
 }
 
 #[tokio::test]
-async fn a_clone_moves_to_the_node_of_its_source_once_that_node_is_uncordoned() {
+async fn a_clone_pvc_is_assigned_to_the_node_of_its_source_volume_once_that_node_is_uncordoned() {
     let mut cluster = start_with_refused_clone("node-2", false, Code::InvalidArgument).await;
     cluster.set_flags("--retry-interval-start=50ms");
     cluster.driver.fail_next_calls((0..20).map(|_| Status::invalid_argument("refused")));
@@ -94,8 +95,8 @@ async fn a_clone_moves_to_the_node_of_its_source_once_that_node_is_uncordoned() 
 }
 
 #[tokio::test]
-async fn a_clone_does_not_move_to_a_node_that_is_not_ready_cordoned_or_outside_allowed_topologies()
-{
+async fn a_clone_pvc_is_not_moved_to_a_node_that_is_unready_or_cordoned_or_outside_allowed_topologies()
+ {
     let only_node_1 =
         json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);
     let unreachable = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
@@ -118,7 +119,7 @@ async fn a_clone_does_not_move_to_a_node_that_is_not_ready_cordoned_or_outside_a
 }
 
 #[tokio::test]
-async fn a_node_clears_the_selected_node_of_another_nodes_pvc_only_if_that_node_was_deleted() {
+async fn the_selected_node_annotation_of_a_pending_pvc_is_removed_if_that_node_no_longer_exists() {
     let cluster = start_with_two_nodes().await;
     // The delay before a node checks a PVC grows with the number of CSINodes, so deleting a
     // CSINode makes the test faster.
@@ -138,7 +139,8 @@ async fn a_node_clears_the_selected_node_of_another_nodes_pvc_only_if_that_node_
 }
 
 #[tokio::test]
-async fn a_restarted_node_deletes_its_unused_volume_if_the_pvc_was_bound_on_another_node() {
+async fn a_restarted_provisioner_deletes_its_unused_local_volume_if_the_pvc_was_bound_on_another_node()
+ {
     for (has_same_id, is_imported) in [(false, false), (true, false), (false, true)] {
         let cluster = start_with_two_nodes().await;
         cluster.driver.block_calls();
@@ -162,7 +164,8 @@ async fn a_restarted_node_deletes_its_unused_volume_if_the_pvc_was_bound_on_anot
 }
 
 #[tokio::test]
-async fn a_full_node_neither_updates_nor_warns_about_a_pvc_that_another_node_has_reported() {
+async fn a_node_without_space_for_a_pvc_emits_no_warning_if_another_node_already_warns_about_that_pvc()
+ {
     let cluster = start_with_two_nodes().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
     cluster.create_pvc("large", &[("resources", json!({"requests": {"storage": "1Ei"}}))]);
@@ -183,7 +186,8 @@ async fn a_full_node_neither_updates_nor_warns_about_a_pvc_that_another_node_has
 }
 
 #[tokio::test]
-async fn an_idle_node_rereads_its_csi_storage_capacity_only_after_another_client_changes_it() {
+async fn the_provisioner_on_a_node_rereads_its_csi_storage_capacity_only_after_someone_else_edits_it()
+ {
     let mut cluster = start_with_two_nodes().await;
     cluster.set_flags("--capacity-poll-interval=10ms");
     cluster.run_controllers();
@@ -203,8 +207,8 @@ async fn an_idle_node_rereads_its_csi_storage_capacity_only_after_another_client
 }
 
 #[tokio::test]
-async fn a_pvc_gets_an_event_with_the_drivers_reason_if_no_node_has_capacity_for_its_storage_class()
-{
+async fn a_pvc_gets_an_event_with_the_drivers_explanation_if_no_node_has_capacity_for_its_storage_class()
+ {
     let cluster = start_with_two_nodes().await;
     for (class, parameters) in [("fast", json!({"refusal": "no such pool"})), ("slow", json!({}))] {
         let storage_class = json!({

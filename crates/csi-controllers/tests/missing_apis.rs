@@ -54,7 +54,8 @@ async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_prov
 }
 
 #[tokio::test]
-async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots() {
+async fn the_status_report_warns_if_the_cluster_has_only_the_unsupported_v1beta1_group_snapshot_api()
+ {
     let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1beta2");
@@ -70,7 +71,8 @@ async fn status_shows_that_the_cluster_has_only_an_older_api_for_group_snapshots
 }
 
 #[tokio::test]
-async fn a_pvc_that_needs_a_missing_api_gets_an_event_that_names_the_api() {
+async fn a_pvc_that_needs_an_api_which_the_cluster_does_not_serve_gets_an_event_that_names_the_api()
+{
     let snapshot =
         json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"});
     for (api, spec_field, missing_api, missing_object) in [
@@ -99,7 +101,7 @@ async fn a_pvc_that_needs_a_missing_api_gets_an_event_that_names_the_api() {
 }
 
 #[tokio::test]
-async fn without_the_csi_node_api_a_pvc_keeps_its_selected_node_and_is_provisioned_later() {
+async fn a_pvc_fails_while_the_csinodes_api_is_missing_and_is_provisioned_once_the_api_is_served() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-max=50ms");
     cluster.api.remove_api("csinodes");
@@ -111,7 +113,7 @@ async fn without_the_csi_node_api_a_pvc_keeps_its_selected_node_and_is_provision
 }
 
 #[tokio::test]
-async fn without_the_csi_node_api_a_volume_attachment_gets_an_error_that_names_the_api() {
+async fn if_the_csinodes_api_is_missing_a_volume_attachment_gets_an_error_that_names_the_api() {
     let cluster = start_with_attachment().await;
     cluster.api.remove_api("csinodes");
     cluster.run_controllers();
@@ -120,7 +122,8 @@ async fn without_the_csi_node_api_a_volume_attachment_gets_an_error_that_names_t
 }
 
 #[tokio::test]
-async fn status_reports_a_missing_api_as_unchecked_and_still_reads_the_other_apis() {
+async fn the_status_report_lists_a_missing_kubernetes_api_as_unchecked_and_still_reads_the_other_apis()
+ {
     let (api, address) = FakeApiServer::start().await;
     api.put("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": "disk.acme.io"}));
     api.remove_api("csinodes");
@@ -137,7 +140,7 @@ async fn status_reports_a_missing_api_as_unchecked_and_still_reads_the_other_api
 }
 
 #[tokio::test]
-async fn get_opt_on_the_public_client_returns_none_if_the_api_is_missing() {
+async fn kube_get_opt_returns_none_if_the_api_server_does_not_serve_the_resource_type() {
     let (api, address) = FakeApiServer::start().await;
     api.remove_api("csinodes");
     let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();

@@ -160,7 +160,7 @@ impl RunningDriver {
 }
 
 #[tokio::test]
-async fn the_csi_node_annotation_shows_the_drivers_state_and_is_removed_at_a_clean_stop() {
+async fn a_csinode_annotation_shows_the_driver_version_and_readiness_and_is_removed_at_shutdown() {
     let node = TestNode::new().await;
     let driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
@@ -184,7 +184,8 @@ async fn the_csi_node_annotation_shows_the_drivers_state_and_is_removed_at_a_cle
 }
 
 #[tokio::test]
-async fn the_annotation_is_replaced_when_the_driver_restarts_with_another_version_or_name() {
+async fn the_drivers_csinode_annotation_is_replaced_when_it_restarts_with_another_version_or_name()
+{
     for (name, version) in [(DRIVER_NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
         let node = TestNode::new().await;
         let driver = node.start_driver(DRIVER_NAME, "1.2.3");
@@ -200,7 +201,8 @@ async fn the_annotation_is_replaced_when_the_driver_restarts_with_another_versio
 }
 
 #[tokio::test]
-async fn a_stopping_agent_does_not_remove_an_annotation_that_another_process_has_written() {
+async fn the_drivers_csinode_annotation_is_kept_at_shutdown_if_another_process_has_overwritten_it()
+{
     let node = TestNode::new().await;
     let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
@@ -215,7 +217,7 @@ async fn a_stopping_agent_does_not_remove_an_annotation_that_another_process_has
 }
 
 #[tokio::test]
-async fn writing_the_annotation_and_removing_the_taint_are_retried_after_a_403() {
+async fn annotating_the_csinode_and_removing_the_nodes_startup_taint_are_retried_after_a_403() {
     let node = TestNode::new().await;
     for request in ["WATCH csinodes", "PATCH csinodes", "GET nodes", "PATCH nodes"] {
         node.api.inject_fault(InjectedFault {
@@ -248,7 +250,7 @@ async fn a_login_to_the_api_server_that_fails_at_startup_is_retried() {
 }
 
 #[tokio::test]
-async fn the_startup_taint_is_removed_only_when_the_driver_is_registered_and_ready() {
+async fn the_nodes_startup_taint_is_removed_only_when_the_driver_is_registered_and_ready() {
     let node = TestNode::new().await;
     let driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
@@ -266,7 +268,7 @@ async fn the_startup_taint_is_removed_only_when_the_driver_is_registered_and_rea
 }
 
 #[tokio::test]
-async fn a_recreated_node_keeps_its_startup_taint_until_its_csi_node_is_recreated_too() {
+async fn a_recreated_node_keeps_its_startup_taint_until_its_csinode_object_is_recreated_too() {
     // The subscriber is global, because the agent logs from a separate thread.
     let log = tempfile::NamedTempFile::new().unwrap();
     let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
@@ -287,7 +289,8 @@ async fn a_recreated_node_keeps_its_startup_taint_until_its_csi_node_is_recreate
 }
 
 #[tokio::test]
-async fn turning_publish_identity_off_removes_the_annotation_and_turning_it_on_restores_it() {
+async fn the_publish_identity_setting_removes_and_restores_the_drivers_csinode_annotation_at_runtime()
+ {
     let node = TestNode::new().await;
     let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;

@@ -80,7 +80,8 @@ async fn provisioning_continues_after_the_api_server_ends_the_watches() {
 }
 
 #[tokio::test]
-async fn a_restart_during_create_volume_leaks_no_volume_if_the_pvc_is_deleted() {
+async fn no_volume_leaks_if_the_provisioner_crashes_during_create_volume_and_the_pvc_is_then_deleted()
+ {
     let cluster = TestCluster::start().await;
     cluster.driver.block_calls();
     let controllers = cluster.run_controllers();
@@ -99,7 +100,7 @@ async fn a_restart_during_create_volume_leaks_no_volume_if_the_pvc_is_deleted() 
 }
 
 #[tokio::test]
-async fn a_new_volume_is_reported_as_a_leak_if_its_pv_already_refers_to_another_volume() {
+async fn a_new_volume_is_reported_as_leaked_if_its_pvc_has_meanwhile_got_a_pv_for_another_volume() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
     cluster.create_pvc("first", &[]);
@@ -119,7 +120,8 @@ async fn a_new_volume_is_reported_as_a_leak_if_its_pv_already_refers_to_another_
 }
 
 #[tokio::test]
-async fn an_unfinished_volume_in_a_state_file_of_the_first_release_is_reported_and_cleaned_up() {
+async fn a_create_volume_request_saved_by_an_old_release_for_a_deleted_pvc_causes_a_volume_leak_warning()
+ {
     let cluster = TestCluster::start().await;
     let directory = cluster.directory.path().join("unfinished-volumes");
     std::fs::create_dir(&directory).unwrap();
@@ -139,7 +141,8 @@ async fn an_unfinished_volume_in_a_state_file_of_the_first_release_is_reported_a
 }
 
 #[tokio::test]
-async fn a_corrupt_state_file_is_kept_and_does_not_stop_provisioning() {
+async fn a_corrupt_file_in_the_provisioners_state_directory_is_kept_and_does_not_stop_provisioning()
+{
     let cluster = TestCluster::start().await;
     let directory = cluster.directory.path().join("unfinished-volumes");
     std::fs::create_dir(&directory).unwrap();
@@ -177,8 +180,7 @@ async fn deleting_a_pvc_after_create_volume_timed_out_leaks_no_volume() {
 }
 
 #[tokio::test]
-async fn a_pvc_that_is_recreated_during_provisioning_gets_a_new_volume_and_the_old_one_is_deleted()
-{
+async fn recreating_a_pvc_during_provisioning_creates_a_new_volume_and_deletes_the_first_volume() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::aborted("still busy")]);
@@ -249,7 +251,7 @@ async fn a_pvc_with_immediate_binding_is_provisioned_only_on_a_node_with_enough_
 }
 
 #[tokio::test]
-async fn replacing_the_storage_class_ends_the_backoff_of_a_failing_pvc() {
+async fn recreating_the_storage_class_makes_the_provisioner_retry_a_failing_pvc_at_once() {
     for error in [Status::invalid_argument("no such pool"), Status::deadline_exceeded("slow pool")]
     {
         let mut cluster = TestCluster::start().await;
@@ -344,7 +346,8 @@ async fn a_volume_snapshot_has_a_finalizer_while_pvcs_are_restored_from_it() {
 }
 
 #[tokio::test]
-async fn a_released_pv_that_external_provisioner_created_is_deleted_with_its_volume() {
+async fn a_released_pv_from_the_upstream_external_provisioner_is_deleted_together_with_its_volume()
+{
     let cluster = TestCluster::start().await;
     // Old releases of external-provisioner did not record the Secret in an annotation of the PV.
     // The name of this StorageClass's Secret cannot be resolved without the deleted PVC.
@@ -436,8 +439,8 @@ async fn a_deleted_source_pvc_is_kept_until_the_retry_of_its_clone_succeeds() {
 }
 
 #[tokio::test]
-async fn deleting_an_unfinished_clone_and_its_secret_does_not_block_the_deletion_of_the_source_pvc()
-{
+async fn a_source_pvc_can_be_deleted_after_its_half_created_clone_and_the_clones_secret_are_deleted()
+ {
     let cluster = start_with_failed_clone(Status::aborted("busy")).await;
     cluster.delete_pvc("clone");
     cluster.api.delete("secrets", "login");

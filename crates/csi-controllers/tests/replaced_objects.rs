@@ -72,7 +72,8 @@ async fn a_detach_uses_the_original_volume_handle_if_the_pv_was_replaced_or_dele
 }
 
 #[tokio::test]
-async fn a_volume_attachment_from_external_attacher_is_not_detached_if_its_pv_was_replaced() {
+async fn a_volume_attached_by_the_upstream_attacher_is_not_detached_if_its_pv_now_names_another_volume()
+ {
     for is_replaced in [false, true] {
         let cluster = start_with_attachment().await;
         let mut old_attachment = attachment(&cluster);
@@ -97,7 +98,7 @@ async fn a_volume_attachment_from_external_attacher_is_not_detached_if_its_pv_wa
 }
 
 #[tokio::test]
-async fn an_unfinished_attach_from_external_attacher_is_reported_as_a_leak_if_the_csi_node_is_gone()
+async fn an_attach_that_the_upstream_attacher_never_finished_is_not_undone_if_the_csinode_is_gone()
 {
     let cluster = start_with_attachment().await;
     let metadata = json!({
@@ -127,8 +128,8 @@ async fn the_driver_never_gets_the_secret_of_a_pv_that_now_belongs_to_another_dr
 }
 
 #[tokio::test]
-async fn after_a_node_id_change_the_volume_is_attached_again_and_the_old_id_is_reported_as_a_leak()
-{
+async fn after_a_node_id_change_the_volume_is_attached_to_the_new_id_with_a_warning_about_the_old_id()
+ {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
     run_until_attached(&cluster).await;
@@ -140,7 +141,8 @@ async fn after_a_node_id_change_the_volume_is_attached_again_and_the_old_id_is_r
 }
 
 #[tokio::test]
-async fn a_restored_or_outdated_volume_attachment_is_detached_only_if_safe_and_reports_a_leak() {
+async fn a_detach_after_a_backup_restore_or_node_replacement_warns_that_the_volume_may_stay_attached()
+ {
     type ClusterChange = fn(&TestCluster);
     // A restore from a backup gives the VolumeAttachment a new UID and no status.
     let restore: ClusterChange = |cluster| {
@@ -191,7 +193,7 @@ async fn a_restored_or_outdated_volume_attachment_is_detached_only_if_safe_and_r
 }
 
 #[tokio::test]
-async fn an_inline_volume_is_attached_again_if_the_storage_has_lost_the_attachment() {
+async fn an_inline_volume_is_attached_again_after_it_was_detached_outside_kubernetes() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
     let spec = cluster.api.get("persistentvolumes", "data").unwrap()["spec"].take();
@@ -252,7 +254,8 @@ fn pv_zone(pv: &Value) -> &Value {
 }
 
 #[tokio::test]
-async fn after_a_timeout_a_pvc_gets_its_volume_on_the_new_node_unless_the_first_call_succeeded() {
+async fn a_pvc_rescheduled_after_a_create_volume_timeout_uses_the_new_zone_unless_its_volume_exists()
+ {
     for (error, expected) in [(None, "b"), (Some(Status::already_exists("in zone a")), "a")] {
         let cluster = start_with_pvc_moved_after_timeout(error).await;
         eventually("the PVC is bound", || cluster.is_bound("data")).await;
@@ -261,7 +264,8 @@ async fn after_a_timeout_a_pvc_gets_its_volume_on_the_new_node_unless_the_first_
 }
 
 #[tokio::test]
-async fn after_timeouts_on_two_nodes_the_pv_gets_the_zone_in_which_the_first_call_succeeded() {
+async fn after_create_volume_timeouts_in_two_zones_the_pv_gets_the_zone_in_which_the_volume_exists()
+{
     let errors = [Status::deadline_exceeded("slow too"), Status::already_exists("in zone a")];
     let cluster = start_with_pvc_moved_after_timeout(errors).await;
     cluster.wait_for_event("ProvisioningFailed", "slow too").await;

@@ -41,7 +41,8 @@ async fn wait_for_attachment_status(cluster: &TestCluster, field: &str) {
 }
 
 #[tokio::test]
-async fn retries_of_a_lost_attachment_stop_when_list_volumes_shows_the_volume_as_attached() {
+async fn the_attacher_stops_retrying_a_failed_reattach_once_list_volumes_shows_the_volume_as_attached()
+ {
     for error in [Status::internal("already attached"), Status::deadline_exceeded("slow")] {
         let cluster = start_attacher([]).await;
         wait_for_attachment_status(&cluster, "attached").await;
@@ -59,7 +60,8 @@ async fn retries_of_a_lost_attachment_stop_when_list_volumes_shows_the_volume_as
 }
 
 #[tokio::test]
-async fn a_lost_attachment_keeps_its_error_while_the_new_publish_context_is_unknown() {
+async fn a_reattached_volume_keeps_an_attach_error_if_fetching_its_publish_context_returns_aborted()
+{
     let cluster = start_attacher([]).await;
     wait_for_attachment_status(&cluster, "attached").await;
     cluster.driver.fail_next_calls([Status::deadline_exceeded("slow"), Status::aborted("busy")]);
@@ -73,7 +75,8 @@ async fn a_lost_attachment_keeps_its_error_while_the_new_publish_context_is_unkn
 }
 
 #[tokio::test]
-async fn an_attach_or_detach_that_completes_after_its_timeout_does_not_wait_for_the_backoff() {
+async fn a_timed_out_attach_or_detach_is_retried_at_once_when_list_volumes_shows_that_it_succeeded()
+{
     let cluster = start_attacher([Status::deadline_exceeded("slow")]).await;
     wait_for_attachment_status(&cluster, "attachError").await;
     cluster.driver.attach_without_call("data", "id of node-1");
@@ -87,7 +90,8 @@ async fn an_attach_or_detach_that_completes_after_its_timeout_does_not_wait_for_
 }
 
 #[tokio::test]
-async fn a_failing_attach_skips_its_backoff_only_once_when_list_volumes_shows_it_as_attached() {
+async fn a_failing_attach_gets_only_one_immediate_retry_when_list_volumes_shows_the_volume_as_attached()
+ {
     let cluster = start_attacher(repeat_n(Status::internal("already attached"), 100)).await;
     wait_for_attachment_status(&cluster, "attachError").await;
     cluster.driver.attach_without_call("data", "id of node-1");
@@ -97,7 +101,7 @@ async fn a_failing_attach_skips_its_backoff_only_once_when_list_volumes_shows_it
 }
 
 #[tokio::test]
-async fn delete_volume_waits_for_the_backoff_after_its_first_failed_precondition() {
+async fn delete_volume_is_not_retried_before_the_backoff_ends_after_a_failed_precondition_error() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=2m");
     cluster.run_controllers();
@@ -114,7 +118,7 @@ async fn delete_volume_waits_for_the_backoff_after_its_first_failed_precondition
 }
 
 #[tokio::test]
-async fn creating_a_pv_is_retried_after_a_403_without_another_create_volume() {
+async fn creating_a_pv_is_retried_after_a_403_without_calling_create_volume_again() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=10ms");
     let request = "POST persistentvolumes";
@@ -152,7 +156,8 @@ async fn wait_for_pv_attempts(cluster: &TestCluster, count: usize) {
 }
 
 #[tokio::test]
-async fn a_rejected_pv_gets_the_settings_of_a_recreated_storage_class() {
+async fn a_pv_that_the_api_server_rejects_is_retried_with_the_settings_of_a_recreated_storage_class()
+ {
     let cluster = start_with_rejected_pv().await;
     let mut class = cluster.api.get("storageclasses", "disk").unwrap();
     cluster.api.delete("storageclasses", "disk");
@@ -167,7 +172,7 @@ async fn a_rejected_pv_gets_the_settings_of_a_recreated_storage_class() {
 }
 
 #[tokio::test]
-async fn deleting_a_pvc_whose_pv_is_rejected_causes_no_further_create_volume() {
+async fn deleting_a_pvc_while_the_api_server_rejects_its_pv_does_not_call_create_volume_again() {
     let cluster = start_with_rejected_pv().await;
     cluster.delete_pvc("data");
     wait_for_pv_attempts(&cluster, 3).await;

@@ -14,7 +14,7 @@ use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
 #[tokio::test]
-async fn worker_threads_limits_the_number_of_pvcs_that_are_provisioned_concurrently() {
+async fn the_worker_threads_flag_limits_the_number_of_pvcs_that_are_provisioned_concurrently() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--worker-threads=2");
     cluster.driver.block_calls();
@@ -30,7 +30,8 @@ async fn worker_threads_limits_the_number_of_pvcs_that_are_provisioned_concurren
 }
 
 #[tokio::test]
-async fn a_short_call_timeout_is_enforced_and_sent_to_the_driver_as_grpc_timeout() {
+async fn the_configured_csi_call_timeout_is_enforced_and_sent_to_the_driver_in_the_grpc_timeout_header()
+ {
     let mut cluster = start_with_attachment().await;
     cluster.plugin_options.agent.timeout = Duration::from_millis(500);
     cluster.driver.block_calls();
@@ -41,7 +42,7 @@ async fn a_short_call_timeout_is_enforced_and_sent_to_the_driver_as_grpc_timeout
 }
 
 #[tokio::test]
-async fn kube_api_qps_throttles_the_requests_to_the_api_server() {
+async fn the_kube_api_qps_flag_throttles_the_requests_to_the_api_server() {
     let mut cluster = start_with_attachment().await;
     let started_at = Instant::now();
     cluster.set_flags("--kube-api-qps=5 --kube-api-burst=1");
@@ -52,7 +53,7 @@ async fn kube_api_qps_throttles_the_requests_to_the_api_server() {
 }
 
 #[tokio::test]
-async fn with_node_deployment_the_provisioner_works_without_a_state_directory() {
+async fn with_the_node_deployment_flag_the_provisioner_creates_volumes_without_a_state_directory() {
     let mut cluster = TestCluster::start().await;
     cluster.options.state_dir = None;
     cluster

@@ -35,7 +35,8 @@ pub(crate) async fn start_shared_cluster(controller: Controller) -> TestCluster 
 }
 
 #[tokio::test]
-async fn a_volume_is_created_in_the_zone_of_the_selected_node_with_the_secrets_of_its_class() {
+async fn a_volume_is_created_in_the_zone_of_the_selected_node_with_the_secrets_of_its_storage_class()
+ {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
         "csi.storage.k8s.io/provisioner-secret-name": "${pvc.name}",
@@ -63,7 +64,7 @@ async fn a_volume_is_created_in_the_zone_of_the_selected_node_with_the_secrets_o
 }
 
 #[tokio::test]
-async fn a_pvc_goes_back_to_the_scheduler_if_its_selected_node_or_csi_node_is_deleted() {
+async fn a_pvc_goes_back_to_the_scheduler_if_its_selected_node_or_that_nodes_csinode_is_deleted() {
     for plural in ["nodes", "csinodes"] {
         let cluster = start_shared_cluster(Controller::Provisioner).await;
         cluster.api.delete(plural, "node-1");
@@ -92,7 +93,8 @@ async fn a_volume_is_deleted_even_if_its_provisioner_secret_no_longer_exists() {
 /// The source PVCs and VolumeSnapshots already have the provisioner's finalizers when the
 /// provisioner starts, as if an earlier replica had added the finalizers and then stopped.
 #[tokio::test]
-async fn a_deleted_data_source_is_released_unless_a_pvc_needs_it_or_another_driver_owns_it() {
+async fn a_deleted_clone_or_restore_source_of_this_driver_loses_its_finalizer_unless_a_pvc_needs_it()
+ {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let clone_finalizer = "provisioner.storage.kubernetes.io/cloning-protection";
     let restore_finalizer = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection";
@@ -175,7 +177,7 @@ pub(crate) fn attachment(cluster: &TestCluster) -> Value {
 }
 
 #[tokio::test]
-async fn the_attacher_caches_the_node_id_across_attachments_but_notices_a_new_id() {
+async fn the_attacher_caches_the_csi_node_id_between_attaches_but_soon_uses_a_changed_id() {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--worker-threads=20");
     let spec = attachment(&cluster)["spec"].take();
@@ -270,7 +272,7 @@ async fn a_failed_status_update_after_an_attach_causes_an_event_and_is_retried()
 }
 
 #[tokio::test]
-async fn a_volume_attachment_is_attached_after_an_error_and_detached_when_it_is_deleted() {
+async fn the_attacher_retries_a_failed_attach_and_detaches_when_the_volume_attachment_is_deleted() {
     let cluster = start_with_attachment().await;
     cluster.driver.fail_next_calls([Status::internal("no free slot")]);
     cluster.run_controllers();
@@ -305,7 +307,7 @@ async fn a_volume_attachment_is_attached_after_an_error_and_detached_when_it_is_
 }
 
 #[tokio::test]
-async fn an_attach_or_detach_finishes_after_a_controller_crash_at_any_request() {
+async fn an_attach_or_detach_finishes_even_if_the_attacher_crashes_at_any_api_request() {
     let is_attached = |cluster: &TestCluster| attachment(cluster)["status"]["attached"] == true;
     crash_at_each_request(start_with_attachment, is_attached).await;
     let prepare = async || {
@@ -348,7 +350,8 @@ async fn a_volume_is_attached_again_if_list_volumes_no_longer_shows_it_as_attach
 }
 
 #[tokio::test]
-async fn a_lost_attachment_is_still_repaired_after_list_volumes_returned_endless_pages() {
+async fn an_externally_detached_volume_is_reattached_even_if_one_list_volumes_pagination_never_ends()
+ {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
     cluster.settings.timeout = Some(Duration::from_secs(1));
@@ -361,7 +364,8 @@ async fn a_lost_attachment_is_still_repaired_after_list_volumes_returned_endless
 }
 
 #[tokio::test]
-async fn the_attach_error_of_an_attached_volume_is_cleared_after_a_successful_attach() {
+async fn a_stale_attach_error_in_an_attached_volume_attachment_is_cleared_by_repeating_the_attach()
+{
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
     cluster.driver.attach_without_call("data", "id of node-1");
@@ -397,7 +401,8 @@ async fn a_released_volume_is_deleted_only_after_its_volume_attachment_is_gone()
 }
 
 #[tokio::test]
-async fn changing_the_volume_attributes_class_modifies_the_volume_after_any_unfinished_change() {
+async fn the_resizer_finishes_a_timed_out_volume_attributes_class_change_before_it_applies_the_next()
+ {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     for (name, speed) in [("silver", "1"), ("gold", "2")] {
         let class = json!({
@@ -478,7 +483,8 @@ async fn capacity_is_published_for_each_zone_and_refreshed_only_for_the_zone_of_
 }
 
 #[tokio::test]
-async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_pv_read_for_each() {
+async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_separate_pv_get_request_for_each()
+ {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
     let request = "GET persistentvolumes";
@@ -498,7 +504,8 @@ async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_pv_read_for_
 }
 
 #[tokio::test]
-async fn a_delayed_pvc_watch_event_does_not_recreate_the_deleted_volume_of_an_earlier_leader() {
+async fn a_delayed_pvc_watch_event_does_not_recreate_a_deleted_volume_that_an_earlier_leader_created()
+ {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.create_pvc("data", &[]);
     let name = format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap());

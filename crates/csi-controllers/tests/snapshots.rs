@@ -66,7 +66,8 @@ fn delete_snapshot(cluster: &TestCluster) {
 }
 
 #[tokio::test]
-async fn creating_or_deleting_a_snapshot_finishes_after_a_controller_crash_at_any_request() {
+async fn creating_or_deleting_a_snapshot_finishes_even_if_the_snapshotter_crashes_at_any_api_request()
+ {
     crash_at_each_request(
         async || start_snapshotter(|_| {}).await,
         |cluster| {
@@ -111,7 +112,7 @@ async fn deleting_a_snapshot_whose_creation_timed_out_leaks_no_snapshot() {
 }
 
 #[tokio::test]
-async fn an_imported_snapshot_is_adopted_only_by_the_node_whose_driver_has_the_snapshot() {
+async fn a_pre_provisioned_snapshot_is_managed_only_by_the_node_whose_driver_has_the_snapshot() {
     let import = |id: &'static str| {
         move |content: &mut Value| {
             content["metadata"]["labels"] = json!({});
@@ -151,7 +152,7 @@ async fn an_imported_snapshot_is_adopted_only_by_the_node_whose_driver_has_the_s
 /// The `managed-by` label can be missing, because the snapshot-controller sets it only if it runs
 /// with `--enable-distributed-snapshotting`.
 #[tokio::test]
-async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its_volume() {
+async fn a_snapshot_without_a_managed_by_label_is_created_on_the_node_that_has_its_source_volume() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let before = content(&cluster);
     cluster.run_controllers();
@@ -180,7 +181,7 @@ async fn a_snapshot_without_a_managed_by_label_is_taken_by_the_node_that_has_its
 }
 
 #[tokio::test]
-async fn a_node_does_not_adopt_the_snapshot_of_a_volume_whose_pv_was_deleted() {
+async fn a_node_does_not_label_a_snapshot_as_its_own_if_the_pv_of_the_source_volume_was_deleted() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let on_node = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let put_pv = |name: &str| {
@@ -217,7 +218,8 @@ async fn a_node_does_not_adopt_the_snapshot_of_a_volume_whose_pv_was_deleted() {
 }
 
 #[tokio::test]
-async fn an_imported_member_of_a_group_snapshot_keeps_its_handle_and_gets_no_delete_snapshot() {
+async fn delete_snapshot_is_not_called_for_a_pre_provisioned_snapshot_that_belongs_to_a_group_snapshot()
+ {
     let cluster = start_snapshotter(|content| {
         // The driver returns this snapshot with a differently spelled ID, `id of old`.
         content["spec"]["source"] = json!({"snapshotHandle": "old"});
@@ -236,7 +238,8 @@ async fn an_imported_member_of_a_group_snapshot_keeps_its_handle_and_gets_no_del
 }
 
 #[tokio::test]
-async fn a_snapshot_that_the_driver_has_lost_is_retried_only_after_an_edit_and_can_be_deleted() {
+async fn if_create_snapshot_returns_a_different_id_than_before_it_is_retried_only_after_a_user_edit()
+ {
     let mut cluster = start_snapshotter(|content| {
         content["metadata"]["labels"][BEING_CREATED_KEY] = json!("yes");
         content["status"] = json!({"snapshotHandle": "lost", "readyToUse": false});
@@ -255,7 +258,7 @@ async fn a_snapshot_that_the_driver_has_lost_is_retried_only_after_an_edit_and_c
 }
 
 #[tokio::test]
-async fn a_rejected_status_update_is_retried_without_another_create_snapshot() {
+async fn a_rejected_update_of_a_snapshot_status_is_retried_without_calling_create_snapshot_again() {
     let mut cluster = start_snapshotter(|_| {}).await;
     cluster.set_flags("--retry-interval-start=10ms");
     cluster.driver.block_calls();

@@ -9,7 +9,8 @@ use tonic::Status;
 use crate::{TEST_TIMEOUT, TestCluster, eventually};
 
 #[tokio::test]
-async fn status_decides_whether_a_pvc_is_stuck_from_the_cause_of_its_event_and_not_the_text() {
+async fn the_status_report_detects_a_stuck_pvc_from_an_annotation_on_its_event_and_not_from_the_message()
+ {
     let cluster = TestCluster::start().await;
     cluster
         .api

@@ -40,7 +40,7 @@ async fn an_unknown_storage_class_name_is_escaped_in_events_and_is_not_used_as_a
 }
 
 #[tokio::test]
-async fn the_state_directory_and_its_files_are_accessible_only_to_their_owner() {
+async fn the_provisioners_state_directory_and_its_files_are_accessible_only_to_their_owner() {
     let cluster = TestCluster::start().await;
     let directory = cluster.directory.path().join("unfinished-volumes");
     fs::create_dir(&directory).unwrap();

@@ -11,7 +11,7 @@ use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{TestCluster, eventually, snapshots};
 
 #[tokio::test]
-async fn hanging_requests_to_create_pvs_block_neither_the_attacher_nor_events() {
+async fn hanging_requests_to_create_pvs_block_neither_attaching_volumes_nor_emitting_events() {
     let mut cluster = start_with_attachment().await;
     cluster.options.controllers.push(Controller::Provisioner);
     let spec = attachment(&cluster)["spec"].take();
@@ -49,7 +49,8 @@ async fn a_hanging_request_to_create_a_pv_causes_a_warning_only_after_the_api_se
 }
 
 #[tokio::test]
-async fn a_webhook_that_annotates_each_patch_of_the_controllers_does_not_cancel_the_backoff() {
+async fn a_mutating_webhook_that_changes_every_patched_object_does_not_cause_endless_immediate_retries()
+ {
     for (mut cluster, call) in [
         (start_with_attachment().await, "ControllerPublishVolume"),
         (snapshots::start_snapshotter(|_| {}).await, "CreateSnapshot"),

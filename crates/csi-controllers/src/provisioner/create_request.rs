@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_pvc_gives_the_expected_create_volume_request_and_pv() {
+    fn the_create_volume_request_and_the_pv_get_their_fields_from_the_pvc_and_its_storage_class() {
         let provisioning = example_request(json!({}), json!({"mountOptions": ["noatime"]}));
         let local_topology = vec![local_driver().local_topology().unwrap().clone()];
         let expected = CreateVolumeRequest {
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_an_invalid_size_a_forbidden_node_or_two_fs_types_fail_the_request() {
+    fn building_a_create_volume_request_fails_for_invalid_pvc_or_storage_class_settings() {
         let key = NODE_TOPOLOGY_KEY;
         let local_node = "node-1";
         let other_node = "node-2";
@@ -609,7 +609,7 @@ mod tests {
     /// The deprecated StorageClass parameter `fstype` sets the filesystem type too. It is also
     /// passed on to the driver, as the upstream external-provisioner does.
     #[test]
-    fn the_filesystem_type_comes_from_the_storage_class_or_else_from_the_default() {
+    fn create_volume_gets_the_filesystem_type_of_the_storage_class_or_else_the_default_type() {
         for (parameters, fs_type, parameter_count) in [
             (json!({"csi.storage.k8s.io/fstype": "xfs"}), "xfs", 0),
             (json!({"fstype": "xfs"}), "xfs", 1),

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pvc_spec_is_classified_as_empty_clone_restore_or_populator() {
+    fn the_data_source_of_a_pvc_is_recognized_as_a_clone_a_restore_a_volume_populator_or_none() {
         let group = "snapshot.storage.k8s.io";
         for (spec, expected) in [
             (json!({}), Ok(PvcDataSource::Empty)),
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_is_rejected_unless_the_snapshot_is_ready_and_fits_the_new_volume() {
+    fn a_restore_requires_a_ready_snapshot_of_the_same_driver_with_a_compatible_size_and_mode() {
         let check = |size_gib: i64, mode: &str, change: fn(&mut Value)| {
             let mut objects = json!({
                 "snapshot": {
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_is_rejected_unless_the_source_pvc_is_bound_and_fits_the_new_volume() {
+    fn a_clone_requires_a_bound_source_pvc_of_the_same_driver_with_a_compatible_size_and_mode() {
         let check = |size_gib: i64, mode: &str, change: fn(&mut Value)| {
             let mut objects = json!({
                 "claim": {

@@ -390,7 +390,8 @@ mod tests {
     }
 
     #[test]
-    fn the_next_step_for_a_pv_depends_on_its_phase_reclaim_policy_and_finalizer() {
+    fn the_provisioner_deletes_or_updates_a_pv_according_to_its_phase_reclaim_policy_and_finalizer()
+    {
         for (phase, policy, change, expected) in [
             ("Released", "Delete", (|_| {}) as fn(&mut Value), DeletionStep::DeleteVolume),
             ("Released", "Delete", set_deletion_timestamp, DeletionStep::DeleteVolume),
@@ -426,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_pv_of_another_driver_or_node_is_not_changed() {
+    fn the_provisioner_ignores_a_released_pv_that_belongs_to_another_driver_or_node() {
         let changes: [fn(&mut Value); 5] = [
             |pv| {
                 pv["metadata"]["annotations"][PROVISIONED_BY_ANNOTATION] =
@@ -456,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pv_counts_as_just_released_for_ten_seconds() {
+    fn a_pv_counts_as_recently_released_for_ten_seconds_after_its_phase_changes() {
         let now: Timestamp = "2026-01-02T03:04:15Z".parse().unwrap();
         for (released_at, expected) in [
             (json!("2026-01-02T03:04:14Z"), true),

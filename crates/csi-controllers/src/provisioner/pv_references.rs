@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_shared_unless_only_the_released_pv_refers_to_it() {
+    fn the_pv_index_reports_a_volume_as_unshared_only_if_it_has_a_single_pv_that_is_released() {
         let references = PvReferenceIndex::default();
         for (pv, volume, expected) in [
             ("own", Some(("disk", true)), true),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_volume_id_is_found_in_in_tree_pvs_that_cannot_be_translated() {
+    fn the_volume_id_is_read_directly_from_in_tree_cinder_portworx_and_vsphere_pvs() {
         for (driver_name, spec) in [
             ("cinder.csi.openstack.org", json!({"cinder": {"volumeID": "disk"}})),
             ("pxd.portworx.com", json!({"portworxVolume": {"volumeID": "disk"}})),
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pv_matches_equivalent_ids_of_its_disk_but_not_a_disk_in_another_zone() {
+    fn a_pv_matches_other_spellings_of_its_volume_id_but_not_the_id_of_a_different_disk() {
         let gce = "pd.csi.storage.gke.io";
         let azure = "disk.csi.azure.com";
         let csi = |handle: &str| json!({"csi": {"volumeHandle": handle}});
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn equivalent_ids_of_one_disk_have_the_same_disk_key() {
+    fn different_spellings_of_one_gce_or_azure_disk_id_are_normalized_to_the_same_key() {
         let gce = "pd.csi.storage.gke.io";
         let azure = "disk.csi.azure.com";
         let in_tree = "projects/UNSPECIFIED/zones/UNSPECIFIED/disks/data";

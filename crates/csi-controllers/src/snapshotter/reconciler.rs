@@ -419,7 +419,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_may_exist_only_after_an_unknown_outcome_or_resource_exhausted() {
+    fn the_error_code_of_create_snapshot_decides_whether_a_snapshot_might_have_been_created_anyway()
+    {
         for number in 1..=16 {
             let code = Code::from(number);
             // These are CANCELLED, DEADLINE_EXCEEDED, ABORTED and UNAVAILABLE.

@@ -430,7 +430,8 @@ mod tests {
     }
 
     #[test]
-    fn the_next_step_for_a_snapshot_content_depends_on_its_status_deletion_and_owner() {
+    fn the_snapshotter_creates_deletes_or_ignores_a_snapshot_based_on_its_volume_snapshot_content()
+    {
         type ContentEdits = &'static [fn(&mut Value)];
         let volume = "node-1/pvc-1".to_owned();
         let create = || SnapshotStep::Make(SnapshotOrigin::New(SourceVolumes::Single(&volume)));
@@ -498,7 +499,8 @@ mod tests {
     }
 
     #[test]
-    fn an_imported_snapshot_is_adopted_first_and_deleted_only_if_it_has_the_finalizer() {
+    fn a_pre_provisioned_snapshot_must_be_assigned_to_a_node_before_the_driver_checks_or_deletes_it()
+     {
         let step_after = |changes: &[fn(&mut Value)]| {
             let content =
                 example_content(|content| changes.iter().for_each(|change| change(content)));
@@ -536,7 +538,8 @@ mod tests {
     }
 
     #[test]
-    fn secret_parameters_are_hidden_from_the_driver_and_misspelled_ones_are_rejected() {
+    fn snapshot_class_secret_parameters_are_not_sent_to_the_driver_and_are_rejected_if_misspelled()
+    {
         let config = ResolvedConfig::default();
         let request = |key: &str| {
             example_content(|_| {})
@@ -553,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_patch_does_not_overwrite_the_saved_handle_size_or_creation_time() {
+    fn updating_a_snapshot_status_keeps_its_existing_snapshot_handle_size_and_creation_time() {
         let response = |seconds, ready_to_use| {
             let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
             SnapshotResponse::from(Snapshot {

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_access_modes_of_a_pv_become_the_most_permissive_mode_or_an_error() {
+    fn a_pv_with_several_access_modes_gets_the_csi_mode_that_covers_them_all_or_else_an_error() {
         for (modes, expected) in [
             (vec!["ReadWriteOnce"], Ok(Mode::SingleNodeWriter)),
             (vec!["ReadWriteOnce", "ReadWriteMany"], Ok(Mode::MultiNodeMultiWriter)),

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_in_tree_storage_class_gets_the_parameters_and_zone_key_of_its_csi_driver() {
+    fn translating_an_in_tree_storage_class_converts_its_parameters_and_zones_for_the_csi_driver() {
         let fs_type = "csi.storage.k8s.io/fstype";
         for (plugin, in_tree, csi) in [
             (
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_storage_class_that_sets_its_zones_twice_is_rejected() {
+    fn an_in_tree_storage_class_is_rejected_if_two_of_its_settings_both_specify_zones() {
         for class in [
             storage_class(json!({"zone": "a", "zones": "b"}), None),
             storage_class(json!({"zone": "a"}), Some((ZONE, &["a"]))),
@@ -343,7 +343,8 @@ mod tests {
     }
 
     #[test]
-    fn translating_for_an_unsupported_plugin_fails_and_recommends_the_upstream_sidecar() {
+    fn csi_translation_for_an_unsupported_in_tree_plugin_fails_and_recommends_the_upstream_sidecar()
+    {
         let pv = pv_with(json!({}), json!({"cinder": {"volumeID": "1"}}));
         let plugin = InTreePlugin::from_driver_name("cinder.csi.openstack.org").unwrap();
         assert_eq!(InTreePlugin::from_pv_spec(pv.spec.as_ref().unwrap()), Some(plugin));

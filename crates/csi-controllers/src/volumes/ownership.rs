@@ -206,7 +206,8 @@ mod tests {
     }
 
     #[test]
-    fn an_in_tree_pv_may_be_deleted_only_if_provisioned_by_our_plugin_or_migrated_to_our_driver() {
+    fn an_in_tree_pv_is_deletable_only_if_its_annotations_name_this_driver_or_the_plugin_it_replaces()
+     {
         let name = "ebs.csi.aws.com".into();
         let scope = ManagedScope::Cluster { has_topology: true };
         let driver = DriverInfo { name, scope, ..DriverInfo::example() };
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_of_each_kind_of_object_depends_on_its_driver_and_node() {
+    fn the_driver_and_node_named_in_a_kubernetes_object_decide_which_process_manages_the_object() {
         let [key, beta_key] = PROVISIONER_ANNOTATIONS;
         let pvc = |annotations| {
             let metadata = json!({"annotations": annotations});

@@ -304,7 +304,8 @@ mod tests {
 
     /// Most of the parameters come from a test in external-provisioner.
     #[test]
-    fn storage_class_parameters_resolve_to_a_secret_and_invalid_parameters_are_rejected() {
+    fn secret_parameters_of_a_storage_class_give_a_secret_reference_or_an_error_if_they_are_invalid()
+     {
         let name = "csi.storage.k8s.io/provisioner-secret-name";
         let namespace = "csi.storage.k8s.io/provisioner-secret-namespace";
         for (parameters, expected) in [

@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn the_selected_node_is_preferred_and_strict_topology_allows_only_its_topology() {
+    fn the_topology_of_the_selected_node_is_preferred_and_in_strict_mode_is_the_only_one_allowed() {
         let allowed_topologies = |values: Value| {
             let expression =
                 |(key, values): (&String, &Value)| json!({"key": key, "values": values});
@@ -508,7 +508,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pvc_without_a_selected_node_may_use_all_topologies_and_fails_if_none_exist() {
+    fn a_pvc_without_a_selected_node_gets_the_topologies_of_all_nodes_or_an_error_if_there_are_none()
+     {
         // Node b has a zone but no rack, and node c has no topology.
         let nodes = ["a z1 r1", "b z2 -", "c - -"];
         let description = describe_requirements(None, json!([]), false, &nodes).unwrap();
@@ -519,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn pvcs_of_one_pod_share_a_hash_and_stateful_set_replicas_get_consecutive_hashes() {
+    fn the_hash_that_chooses_a_zone_is_equal_for_pvcs_of_one_pod_and_differs_between_replicas() {
         assert_eq!(spreading_hash("data-web-1"), spreading_hash("logs-web-1"));
         assert_eq!(spreading_hash("data-web-2"), spreading_hash("data-web-1") + 1);
         assert_eq!(spreading_hash("web-2"), spreading_hash("data-web-2"));

@@ -437,7 +437,7 @@ mod tests {
 
     /// The codes and their expected outcomes come from a test in external-provisioner.
     #[test]
-    fn create_volume_error_codes_are_classified_as_in_external_provisioner() {
+    fn create_volume_error_codes_are_classified_as_unknown_outcome_failure_or_lack_of_space() {
         for (code, expected) in [
             (Code::Cancelled, CreateErrorOutcome::Unknown),
             (Code::DeadlineExceeded, CreateErrorOutcome::Unknown),

@@ -249,7 +249,7 @@ mod tests {
 
     /// The first ten rows of this test's table come from a test in the upstream external-resizer.
     #[test]
-    fn the_next_target_size_depends_on_the_sizes_and_the_resize_status_of_the_pvc() {
+    fn the_resizer_chooses_the_size_to_expand_to_from_the_sizes_and_the_resize_status_of_the_pvc() {
         let final_error = "ControllerResizeInProgress with an error";
         for (
             requested,
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pvc_that_is_unbound_or_was_never_resized_needs_no_expansion() {
+    fn the_resizer_skips_a_pvc_that_is_unbound_or_has_never_requested_a_larger_size() {
         assert!(needs_no_expansion(&bound_pvc("1Gi", "1Gi", "", "")));
         assert!(!needs_no_expansion(&bound_pvc("2Gi", "1Gi", "", "")));
         // The kubelet has finished, but the PV may still have the annotation with the old size.
@@ -310,7 +310,8 @@ mod tests {
     }
 
     #[test]
-    fn without_a_resize_status_the_pending_condition_prevents_a_second_expansion() {
+    fn the_resizer_does_not_repeat_an_expansion_if_the_pvc_condition_is_file_system_resize_pending()
+    {
         let mut pvc = bound_pvc("2G", "1G", "", "");
         let pending = json!([{"type": "FileSystemResizePending", "status": "True"}]);
         pvc.status.as_mut().unwrap().conditions = from_value(pending).unwrap();
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kubelets_resize_error_is_kept_until_the_target_size_changes() {
+    fn the_resizer_keeps_the_pvc_condition_node_resize_error_until_it_expands_to_another_size() {
         let mut pvc = bound_pvc("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
         let error = json!([{"type": "NodeResizeError", "status": "True"}]);
         pvc.status.as_mut().unwrap().conditions = from_value(error).unwrap();
@@ -339,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn each_expansion_progress_writes_its_resize_status_and_keeps_unrelated_conditions() {
+    fn each_stage_of_an_expansion_updates_the_pvc_status_and_keeps_unrelated_pvc_conditions() {
         let time = "2026-01-02T03:04:05Z";
         let old_conditions = json!([
             {"type": "ModifyingVolume", "status": "True"},

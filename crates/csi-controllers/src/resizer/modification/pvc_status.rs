@@ -202,7 +202,7 @@ mod tests {
     /// The expected results match the behaviour of the upstream external-resizer, including its
     /// behaviour after a restart.
     #[test]
-    fn the_next_modification_step_for_a_pvc_is_the_same_as_in_external_resizer() {
+    fn the_resizer_chooses_the_same_volume_attributes_class_to_apply_as_the_upstream_resizer() {
         use ModificationStep::{Cancel, Change, Nothing};
         for (requested, current, state, error, expected) in [
             ("", "", "", "", Nothing),
@@ -229,7 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn each_modification_progress_writes_its_status_and_keeps_unrelated_conditions() {
+    fn each_stage_of_modifying_a_volume_updates_the_pvc_status_and_keeps_unrelated_pvc_conditions()
+    {
         let pvc = bound_pvc("gold", "silver", "InProgress gold", "Internal");
         let invalid = Status::invalid_argument("no");
         let timeout = Status::deadline_exceeded("late");

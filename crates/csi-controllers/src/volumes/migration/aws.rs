@@ -134,18 +134,18 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_volume_id_with_or_without_the_url_prefix_gives_the_bare_id(prefix in "(aws://[a-z0-9-]{0,12}/)?", id in "vol-[0-9a-f]{8,17}") {
+        fn parsing_an_ebs_volume_id_removes_the_optional_aws_url_prefix(prefix in "(aws://[a-z0-9-]{0,12}/)?", id in "vol-[0-9a-f]{8,17}") {
             let text = prefix + &id;
             prop_assert_eq!(bare_volume_id(&text), Ok(id.as_str()));
         }
 
         #[test]
-        fn any_aws_url_gives_a_bare_volume_id_or_an_error(text in "aws://(vol-|/|a|.){0,6}") {
+        fn parsing_an_arbitrary_aws_url_returns_either_a_plain_ebs_volume_id_or_an_error(text in "aws://(vol-|/|a|.){0,6}") {
             prop_assert!(bare_volume_id(&text).ok().is_none_or(|id| id.starts_with("vol-") && !id.contains('/')));
         }
 
         #[test]
-        fn the_region_found_in_a_zone_name_is_a_shorter_prefix_of_the_name(zone in "[aé1-]{0,16}") {
+        fn the_region_extracted_from_an_aws_zone_name_is_always_a_proper_prefix_of_the_zone_name(zone in "[aé1-]{0,16}") {
             prop_assert!(region_of_zone(&zone).is_none_or(|region| zone.starts_with(region) && region != zone));
         }
     }

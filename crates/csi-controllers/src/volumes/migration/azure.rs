@@ -123,7 +123,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn the_disk_name_is_found_in_managed_disk_ids_and_in_blob_urls(account in "[^/]{1,9}", name in "[^/]{1,20}") {
+        fn the_name_of_an_azure_disk_is_extracted_from_a_managed_disk_id_or_from_a_blob_url(account in "[^/]{1,9}", name in "[^/]{1,20}") {
             let managed = format!("/subscriptions/s/resourceGroups/{account}/providers/Microsoft.Compute/disks/{name}");
             for uri in [managed, format!("https://{account}/vhds/{name}")] {
                 prop_assert_eq!(disk_name_from_uri(&uri), Some(name.as_str()));
@@ -131,7 +131,7 @@ mod tests {
         }
 
         #[test]
-        fn the_disk_name_found_in_a_uri_is_a_non_empty_suffix_of_the_uri(uri in "(http://)?(/vhds/|.){0,6}") {
+        fn the_azure_disk_name_extracted_from_a_uri_is_always_a_non_empty_suffix_of_the_uri(uri in "(http://)?(/vhds/|.){0,6}") {
             prop_assert!(disk_name_from_uri(&uri).is_none_or(|name| !name.is_empty() && uri.ends_with(name)));
         }
     }

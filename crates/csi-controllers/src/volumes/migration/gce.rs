@@ -157,7 +157,7 @@ mod tests {
     const NODE_ID: &str = "projects/p/zones/us-east1-b/instances/n";
 
     #[test]
-    fn repairing_a_handle_takes_the_unspecified_project_and_location_from_the_node_id() {
+    fn an_unspecified_project_or_zone_in_a_gce_volume_handle_is_filled_in_from_the_node_id() {
         for (incomplete, repaired) in [
             ("UNSPECIFIED/zones/UNSPECIFIED", "p/zones/us-east1-b"),
             ("UNSPECIFIED/zones/us-east1-c", "p/zones/us-east1-c"),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_zones_or_zones_of_different_regions_have_no_common_region() {
+    fn finding_the_region_of_gce_zones_fails_if_the_zones_are_invalid_or_in_different_regions() {
         for zones in [&[][..], &["us-east1"], &["us-east1-b", ""], &["us-east1-b", "us-west1-b"]] {
             let expected = format!("expected valid zones of one region, got {zones:?}");
             assert_eq!(zones::common_region(zones, region_of_zone), Err(expected));
@@ -183,12 +183,12 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn parsing_and_formatting_a_disk_id_returns_the_same_id(id in "projects/[^/]{1,9}/(zones|regions)/[^/]{1,9}/disks/[^/]{1,9}") {
+        fn parsing_and_then_formatting_a_gce_disk_id_returns_the_original_id(id in "projects/[^/]{1,9}/(zones|regions)/[^/]{1,9}/disks/[^/]{1,9}") {
             prop_assert_eq!(&GceResourceId::parse(&id).unwrap().to_string(), &id);
         }
 
         #[test]
-        fn repairing_a_handle_keeps_the_disk_name_and_is_idempotent(id in "((UNSPECIFIED|zones|regions|.?)/){0,7}d") {
+        fn filling_in_the_missing_parts_of_a_gce_volume_handle_keeps_the_disk_name_and_is_idempotent(id in "((UNSPECIFIED|zones|regions|.?)/){0,7}d") {
             if let Ok(repaired) = repair_handle(&id, NODE_ID) {
                 prop_assert_eq!(repaired.split('/').nth(5), id.split('/').nth(5));
                 prop_assert_eq!(repair_handle(&repaired, NODE_ID), Ok(repaired));
