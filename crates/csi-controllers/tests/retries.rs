@@ -164,11 +164,12 @@ async fn a_pv_that_the_api_server_rejects_is_retried_with_the_settings_of_a_recr
     class["metadata"] = json!({"name": "disk", "uid": "recreated"});
     class["reclaimPolicy"] = json!("Retain");
     cluster.api.put("storageclasses", class);
-    eventually("CreateVolume is repeated", || cluster.driver.call_count("CreateVolume") > 1).await;
+    wait_for_pv_attempts(&cluster, 3).await;
     cluster.api.clear_faults();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
     let pvs = cluster.api.list("persistentvolumes");
     assert_eq!(pvs[0]["spec"]["persistentVolumeReclaimPolicy"], "Retain");
+    assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, MutexGuard, TryLockError};
 
 use super::rate_limit::RetryFlagSuspension;
 
@@ -25,6 +25,11 @@ impl<T> PriorityMutex<T> {
     pub(crate) async fn lock(&self) -> PriorityGuard<'_, T> {
         let guard = self.0.lock().await;
         PriorityGuard { guard, _suspension: RetryFlagSuspension::begin() }
+    }
+
+    /// Locks the mutex without waiting, for a short access that makes no API request.
+    pub(crate) fn try_lock(&self) -> Result<MutexGuard<'_, T>, TryLockError> {
+        self.0.try_lock()
     }
 }
 

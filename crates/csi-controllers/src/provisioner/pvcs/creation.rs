@@ -233,7 +233,8 @@ impl PvcReconciler {
             Err(error) => {
                 let is_rejection =
                     matches!(&error, kube::Error::Api(status) if (400..500).contains(&status.code));
-                if is_rejection && (request.never_had_pv || request.was_pv_rejected) {
+                let is_first_write = request.created_volume.is_none();
+                if is_rejection && (is_first_write || request.was_pv_rejected) {
                     let mut rejected_request = Arc::unwrap_or_clone(request_with_pv);
                     rejected_request.was_pv_rejected = true;
                     self.unfinished.save(Arc::new(rejected_request)).await?;

@@ -55,7 +55,7 @@ impl PvcReconciler {
         // A bound PVC gets another step name, so that it does not wait for the backoff of "create".
         let step = if pvc_state == PvcState::Bound { "finish" } else { "create" };
         let class_uid = current_class.as_ref().unwrap_or(&request.class).uid();
-        attempts.begin_step(step, &(&class_uid, current_node.as_ref()))?;
+        attempts.begin_step(step, &(class_uid, current_node.as_ref()))?;
 
         let pv_owner = self.read_pv(&request.name).await?.map(|pv| driver.owner_of_pv(&pv));
         match decide_retry(pvc_state, pv_owner, !request.never_had_pv) {
@@ -69,22 +69,6 @@ impl PvcReconciler {
                 return Ok(false);
             }
         }
-        // If only the PV is missing, CreateVolume is not repeated, because a driver that is not
-        // idempotent would create another volume. There are two exceptions. A replaced StorageClass
-        // may be the fix for a rejected PV. And if the PV of a deleted PVC may have existed, its
-        // volume may be deleted already, and another volume may have the same ID now.
-        let is_volume_usable = if pending_pvc.is_some() {
-            class_uid == request.class.uid()
-        } else {
-            request.was_pv_rejected
-        };
-        let created_volume = request.created_volume.take();
-        if let Some(volume) = created_volume
-            && is_volume_usable
-        {
-            let volume = Arc::unwrap_or_clone(volume);
-            return Box::pin(self.save_as_pv(&Arc::new(request), volume)).await;
-        }
         // A namespace that is being deleted loses the PVC and the Secret, and then waits for the
         // source. The source's finalizer must not block the deletion of the namespace.
         if request.source.as_ref().is_some_and(|source| source.is_managed_here)
@@ -93,15 +77,31 @@ impl PvcReconciler {
             self.protection.unprotect_source(request).await?;
             return Err(secret_error);
         }
+        // Without a pending PVC, an earlier PV may have led to the deletion of the volume, and
+        // another volume may have the same ID now. A rejected PV rules that out.
+        if pending_pvc.is_none() && !request.was_pv_rejected {
+            request.created_volume = None;
+        }
         // The retry uses the current StorageClass and node, because the old StorageClass may name a
-        // pool that will never respond, and the old node may be dead.
+        // pool that will never respond or may cause a rejected PV, and the old node may be dead.
         if let Some(class) = current_class
             && (class.uid() != request.class.uid() || current_node != request.selected_node)
             && let Some(pvc) = pending_pvc
             && matches!(next_step(&pvc, &class), ProvisioningStep::Create)
         {
-            let new_request = self.build_request(Box::new(pvc), class, attempts).await?;
-            request = supersede_request(request, new_request);
+            if request.created_volume.is_some() && class.parameters == request.class.parameters {
+                request.class = class;
+            } else {
+                let new_request = self.build_request(Box::new(pvc), class, attempts).await?;
+                request.created_volume = None;
+                request = supersede_request(request, new_request);
+            }
+        }
+        // If only the PV is missing, CreateVolume is not repeated, because a driver that is not
+        // idempotent would create another volume.
+        if let Some(volume) = request.created_volume.clone() {
+            let volume = Arc::unwrap_or_clone(volume);
+            return Box::pin(self.save_as_pv(&Arc::new(request), volume)).await;
         }
         self.create_or_repeat_earlier_call(request, pvc_state).await
     }
