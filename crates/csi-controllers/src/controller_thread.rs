@@ -1,8 +1,9 @@
 //! Starts the controllers in a separate thread, and restarts them after a panic.
 //!
 //! [`start_with`] validates the configuration and creates the thread. Until [`Controllers::stop`]
-//! is called, the thread runs three things: the controllers, the publication of the node status,
-//! and the Probe calls that these two need. After a panic or an error, the thread starts all three
+//! is called, the thread runs three things: the controllers, the *node status* tasks, and the
+//! periodic Probe calls that both need. The node status tasks publish the driver's state on the
+//! CSINode, and remove the startup taint. After a panic or an error, the thread starts all three
 //! again in a new Tokio runtime.
 
 use std::convert::Infallible;
@@ -46,10 +47,11 @@ pub enum StartError {
     /// The address or the certificate of the API server cannot be used.
     #[error("cannot prepare the connection to the API server: {}", format_with_causes(.0))]
     Client(kube::Error),
-    /// The provisioner of local volumes has no state directory.
+    /// The provisioner of local volumes needs `--state-dir`, which is not set.
     #[error("the provisioner needs a directory that outlives its container; set --state-dir")]
     NoStateDir,
-    /// The attacher was selected for local volumes.
+    /// `--controllers` includes the attacher, but this process manages only the local volumes of
+    /// its node.
     #[error("the attacher works for the whole cluster; set --leader-election")]
     AttacherOnNode,
     /// The thread cannot be created, or the state directory is not writable.
@@ -71,12 +73,14 @@ impl From<kube::Error> for StartError {
 pub struct Controllers {
     stop: watch::Sender<bool>,
     config: Arc<ResolvedConfig>,
-    /// The controllers' thread, or `None` if there was nothing to run.
+    /// The thread that runs the controllers, or `None` if no thread was started because there was
+    /// nothing to run.
     thread: Option<JoinHandle<()>>,
 }
 
 impl Controllers {
-    /// Applies `gate_on_readiness` and `identity` from new settings, without interrupting any work.
+    /// Passes new values of the settings `gate_on_readiness` and `identity` to the running
+    /// controllers, without restarting the controllers. All other settings are ignored.
     ///
     /// Returns `false` if no thread is running. The caller then has to start the controllers again
     /// for the settings to take effect.
@@ -125,9 +129,9 @@ pub async fn start(
 /// A driver in Rust calls [`Args::serve`](crate::Args::serve) instead, as the [crate's front
 /// page](crate) shows.
 ///
-/// The controllers run in a separate thread, and wait until the driver is ready. The same thread
-/// publishes the driver's state and removes the startup taint, if [`Settings::identity`] requests
-/// that.
+/// The controllers run in a separate thread, and wait until the driver is ready. If
+/// [`Settings::identity`] enables these features, that thread also publishes the driver's state on
+/// the CSINode, and removes the startup taint from the Node.
 ///
 /// # Errors
 ///
@@ -278,8 +282,9 @@ fn run_with_restarts(
     }
 }
 
-/// Runs the controllers, the node status and the periodic Probe calls, as far as they are
-/// configured, until `stop` is set.
+/// Runs these tasks until `stop` is set, each only if it is enabled: the controllers, the periodic
+/// Probe calls, the publication of the driver's state on the CSINode, and the removal of the
+/// startup taint.
 async fn run_until_stopped(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,
@@ -302,7 +307,8 @@ async fn run_until_stopped(
     }
 }
 
-/// Calls Probe periodically while a setting needs its result.
+/// Calls the driver's Probe periodically while `--gate-on-readiness`, `--publish-identity` or
+/// `--startup-taint` is set.
 async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible {
     let mut gate_changes = config.gate_on_readiness.subscribe();
     let mut identity_changes = config.identity_options.subscribe();
@@ -315,8 +321,8 @@ async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible 
     }
 }
 
-/// Publishes the driver's state and removes the startup taint until `stop` is set. Restarts both
-/// tasks when their options change.
+/// Runs two tasks until `stop` is set: one publishes the driver's state on the CSINode, and one
+/// removes the startup taint from the Node. Restarts both tasks when their options change.
 async fn run_node_status_until_stopped(
     config: &ResolvedConfig,
     server: &Arc<ApiServer>,
@@ -360,8 +366,8 @@ async fn run_node_status_until_stopped(
     Ok(())
 }
 
-/// Creates the clients for the API server and the driver, and runs the controllers and their health
-/// reporter until `stop` is set.
+/// Creates the clients for the API server and the driver, and runs the controllers until `stop` is
+/// set. Meanwhile, reports the controllers' problems in the metrics and in an Event.
 async fn run_controllers(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,

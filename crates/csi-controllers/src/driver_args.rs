@@ -15,15 +15,16 @@ use crate::{
     find_cluster, start_with,
 };
 
-/// A marker type that says where the volumes of a driver can be used: [`Local`] or [`Shared`].
+/// A type that says where the volumes of a driver can be used: [`Local`] or [`Shared`].
 pub trait VolumeScope: sealed::VolumeScope {}
 
-/// The marker for volumes that can be used only on the node that created them. The driver on each
-/// node manages the volumes of that node.
+/// The type parameter of [`Args`] for a driver whose volumes can be used only on the node that
+/// created them. The driver on each node manages the volumes of that node.
 #[derive(Clone, Copy, Debug)]
 pub enum Local {}
 
-/// The marker for volumes on network storage. The replica that holds a Lease manages all volumes.
+/// The type parameter of [`Args`] for a driver whose volumes are on network storage. The replicas
+/// elect a leader, which manages all volumes.
 #[derive(Clone, Copy, Debug)]
 pub enum Shared {}
 
@@ -65,7 +66,8 @@ pub struct Args<R: VolumeScope> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServeError {
-    /// A flag or the plugin contradicts [`Local`] or [`Shared`].
+    /// A flag or a setting of the plugin does not fit the kind of volumes, [`Local`] or [`Shared`],
+    /// that the type parameter of [`Args`] declares.
     #[error("{0}")]
     Contradiction(&'static str),
     /// The kubeconfig cannot be used.
@@ -74,7 +76,7 @@ pub enum ServeError {
     /// The controllers cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The plugin cannot start, or has failed.
+    /// The driver's gRPC server cannot start, or has failed.
     #[error(transparent)]
     Plugin(#[from] csi_identity::Error),
 }
@@ -111,7 +113,8 @@ impl<R: VolumeScope> Args<R> {
         Ok(result?)
     }
 
-    /// Returns the error message if a flag or the plugin contradicts [`Local`] or [`Shared`].
+    /// Checks that the flags and the plugin fit the driver's kind of volumes, [`Local`] or
+    /// [`Shared`]. Returns the error message, or `None` if they fit.
     fn find_contradiction(&self, plugin: &Plugin) -> Option<&'static str> {
         let Options { controllers, state_dir, cluster, .. } = &self.controllers;
         if R::IS_LOCAL {
@@ -191,11 +194,11 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
     }
 }
 
-/// Returns the flags that `add` declares, without their argument groups and without changing the
-/// current help heading.
+/// Returns the clap flags that the function `add` adds to an empty command. The argument groups and
+/// the current help heading of that command are discarded.
 ///
-/// A group could have the same name as one of the driver's own types, and a heading would also
-/// apply to the driver's later flags.
+/// The flags become part of a driver's own command line. There, an argument group could clash with
+/// a group of the driver, and the heading would also apply to the driver's later flags.
 fn flags_without_groups(add: impl FnOnce(Command) -> Command) -> Vec<Arg> {
     add(Command::new("").next_display_order(None)).get_arguments().cloned().collect()
 }

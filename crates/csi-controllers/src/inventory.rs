@@ -15,8 +15,8 @@ use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
 pub struct ClusterObject {
     /// The name of the CSI driver.
     pub driver: String,
-    /// The driver's ID of the volume or snapshot. The ID is empty for a snapshot that is still
-    /// being taken.
+    /// The ID that the driver has given to the volume or snapshot. The ID is empty for a snapshot
+    /// that is still being taken.
     pub handle: String,
     /// The name of the PersistentVolume or VolumeSnapshotContent.
     pub name: String,
@@ -49,8 +49,8 @@ pub async fn inventory(client: Client, mut handle: impl FnMut(ClusterObject)) ->
     }
 }
 
-/// Calls `handle` for each object of a resource. Fails at an object that cannot be parsed, because
-/// its volume would otherwise look unused.
+/// Calls `handle` for each object of a resource. Fails if an object cannot be parsed, because a
+/// caller could otherwise conclude that the object's volume is unused.
 async fn for_each_or_fail<K: ApiObject>(
     objects: &Api<K>,
     mut handle: impl FnMut(K),
@@ -65,7 +65,7 @@ async fn for_each_or_fail<K: ApiObject>(
     Ok(())
 }
 
-/// Converts a PV, or returns `None` if the PV is not a CSI volume.
+/// Converts a PV into a [`ClusterObject`], or returns `None` if the PV is not a CSI volume.
 fn from_pv(pv: PersistentVolume) -> Option<ClusterObject> {
     let name = pv.name_any();
     let is_bound = pv.status.is_some_and(|status| status.phase.as_deref() == Some("Bound"));

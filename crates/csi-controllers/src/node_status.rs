@@ -2,7 +2,9 @@
 //! startup taint from the Node.
 //!
 //! The [`observer`] collects the driver's state, and the [`publisher`] writes that state at the
-//! times that the [`write_schedule`] allows. [`startup_taint`] works independently of these three.
+//! times that the [`write_schedule`] allows. The published state is called the driver's *identity*:
+//! its version, capabilities, readiness and registration. [`startup_taint`] works independently of
+//! these three.
 
 pub(crate) mod annotation;
 mod node_object;
@@ -41,14 +43,15 @@ pub struct IdentityOptions {
 }
 
 impl IdentityOptions {
-    /// Whether both features are off, so that nothing is published and no taint is removed.
+    /// Whether neither `--publish-identity` nor `--startup-taint` is set.
     pub fn is_idle(&self) -> bool {
         !self.publish_identity && self.startup_taint.is_none()
     }
 }
 
-/// Publishes the driver's state and removes the startup taint, as `options` request, until `stop`
-/// is set. Then removes the annotation.
+/// Runs two tasks until `stop` is set, each only if `options` enables it. One task publishes the
+/// driver's state in an annotation on the CSINode, and removes that annotation at the end. The
+/// other task removes the startup taint from the Node.
 ///
 /// The caller has to ensure that `monitor` keeps calling Probe.
 pub(crate) async fn run_node_status(

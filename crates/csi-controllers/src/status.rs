@@ -84,10 +84,12 @@
 //!
 //! # Nodes
 //!
-//! The identity annotation on the CSINode has no heartbeat, and a killed process cannot remove the
-//! annotation. So the annotation is compared with the Node and with the pod that wrote it. In that
-//! pod, the container with `--publish-identity` in its arguments is checked. If no container has
-//! this flag, the container that registers the driver is checked, or else all containers.
+//! With `--publish-identity`, a driver writes its version, capabilities and health, its *identity*,
+//! to an annotation on the CSINode. The annotation has no heartbeat, and a killed process cannot
+//! remove the annotation. So the annotation is compared with the Node and with the pod that wrote
+//! it. In that pod, the container with `--publish-identity` in its arguments is checked. If no
+//! container has this flag, the container that registers the driver is checked, or else all
+//! containers.
 //!
 //! - A crashed container shows after the kubelet's next report. A dead node shows after the
 //!   `--node-monitor-grace-period` of the kube-controller-manager.
@@ -180,8 +182,9 @@ pub struct Driver {
     pub name: String,
     /// The number of nodes whose CSINode lists the driver.
     pub registered: Option<usize>,
-    /// The driver's DaemonSet as `namespace/name`, if a rolling update explains why the driver is
-    /// on no node. That is the case if the DaemonSet deleted or created a pod in the last minute.
+    /// The driver's DaemonSet as `namespace/name`, if that DaemonSet seems to be in a rolling
+    /// update. This is set only if the driver runs on no node, and the DaemonSet deleted or created
+    /// a pod in the last minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updating_daemon_set: Option<String>,
     /// The failures that keep the driver's own pods from running.
@@ -193,7 +196,8 @@ pub struct Driver {
     /// The state of leader election, with one entry for each controller that has a Lease.
     pub leaders: Option<Vec<Leader>>,
     /// The calls to the driver that keep failing or hanging. An empty list does not prove that the
-    /// storage works, because idle controllers and the upstream sidecars report nothing.
+    /// storage works, because controllers that make no calls report nothing, and neither do the
+    /// upstream sidecars.
     pub outages: Option<Vec<Outage>>,
     /// The controllers that are paused because their driver is not ready.
     pub pauses: Option<Vec<Pause>>,
@@ -206,7 +210,8 @@ pub struct Driver {
     pub attachments: Option<Vec<Waiting>>,
     /// The volumes that pods wait for on their nodes, oldest first.
     pub mounts: Option<Vec<Waiting>>,
-    /// The PVs that wait for their deletion or for their node, oldest first.
+    /// The PVs that wait for their deletion, or for a ready node that matches their node affinity,
+    /// oldest first.
     pub volumes: Option<Vec<Waiting>>,
     /// The snapshots and group snapshots that wait to become ready or be deleted, oldest first.
     pub snapshots: Option<Vec<Waiting>>,
@@ -254,7 +259,8 @@ pub async fn read(
     Ok(Report { drivers, unchecked: reader.finish()? })
 }
 
-/// The data from the cluster-wide lists, before it is split into one [`Driver`] for each driver.
+/// Everything that `status` has read from the cluster for all drivers, before the data is split
+/// into one [`Driver`] for each driver.
 ///
 /// An optional field is `None` if its objects cannot be listed.
 struct ClusterState {
@@ -264,13 +270,15 @@ struct ClusterState {
     nodes: Option<DriverNodes>,
     leases: Option<ClusterLeases>,
     waits: WaitingObjects,
-    /// The outages, pauses and warnings that the controllers report, by the driver's name.
+    /// The problems that the controllers report in Events, such as driver calls that keep failing,
+    /// by the driver's name.
     health_reports: Option<BTreeMap<String, DriverHealthReports>>,
     workloads: CandidateWorkloads,
 }
 
 impl ClusterState {
-    /// Reads the cluster-wide lists. `is_wanted` says whether the report covers a driver.
+    /// Lists the objects that the status report needs for all drivers. `is_wanted` gets a driver's
+    /// name, and returns whether the report includes that driver.
     async fn read(
         reader: &ClusterReader,
         is_wanted: &impl Fn(&str) -> bool,

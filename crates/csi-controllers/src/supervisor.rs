@@ -7,8 +7,9 @@
 //! - **Waiting**: the supervisor waits for the driver, and then for the Lease.
 //! - **Leading**: the controller runs, and the Lease is renewed. If the Lease is lost, the
 //!   controller stops immediately and waits again.
-//! - **Draining**: there is a [`ReleaseReason`], so no new attempt starts. The Lease is still
-//!   renewed until the running attempts have ended, and is then released.
+//! - **Draining**: there is a [`ReleaseReason`], so the controller starts to reconcile no further
+//!   object. The Lease is still renewed until the running reconciliations have ended, and is then
+//!   released.
 //!
 //! A Lease is never released while a driver call is running, because the next leader could then
 //! make a conflicting call.
@@ -47,10 +48,10 @@ use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 use crate::{Controller, attacher, resizer, snapshotter};
 
-/// How long a stopping leader waits for its running driver calls. By default, a pod has 30 seconds
-/// to terminate.
+/// How long a leader waits for its running driver calls when the process shuts down. By default, a
+/// pod has 30 seconds to terminate.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stopping leader tries to release a Lease.
+/// How long a leader tries to release a Lease when the process shuts down.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a leader stops its controller and releases the Lease.
@@ -79,10 +80,11 @@ impl ReleaseReason {
 pub(crate) struct ControllerSupervisor {
     pub(crate) config: Arc<ResolvedConfig>,
     pub(crate) api_server: Arc<ApiServer>,
-    /// The client that writes warning events and lists the objects for the watches.
+    /// The API server client that all controllers share. It writes warning events, and lists the
+    /// objects for the watches.
     pub(crate) shared_client: Client,
-    /// One client for each [`Controller`], indexed by the enum's value, so that no controller waits
-    /// for another controller's requests.
+    /// One API server client for each [`Controller`], at the index `controller as usize`. With
+    /// separate clients, no controller waits for another controller's requests.
     pub(crate) controller_clients: [Client; 4],
     /// The client for Leases. It is separate, because Leases must be renewed in time, however busy
     /// the controllers are.
@@ -190,8 +192,10 @@ impl ControllerSupervisor {
         }
     }
 
-    /// Waits until a handover to another replica is wanted, the running attempts have ended, and
-    /// the local driver is still not ready.
+    /// Waits until this leader should release its Lease because its driver is not ready.
+    ///
+    /// After each notification of `handover_wanted`, this function lets the running reconciliations
+    /// finish. It then returns if the driver is still not ready.
     async fn wait_for_handover(&self, handover_wanted: &Notify, in_flight: &InFlightWork) {
         loop {
             handover_wanted.notified().await;
@@ -202,8 +206,10 @@ impl ControllerSupervisor {
         }
     }
 
-    /// Retries the unfinished CreateVolume calls of deleted PVCs while this replica waits for the
-    /// Lease. The new leader does not know about these volumes, so they would otherwise leak.
+    /// Cleans up volumes that this replica began to create as the leader, and whose PVCs were
+    /// deleted. For that, it retries their CreateVolume calls while it waits for the Lease.
+    ///
+    /// The new leader does not know about these volumes, so they would otherwise leak.
     async fn finish_orphaned_volumes(&self, driver: &Arc<DriverInfo>) -> Infallible {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
         let mut watches = self.new_shared_watches(driver);
@@ -212,8 +218,8 @@ impl ControllerSupervisor {
         watches.run().await
     }
 
-    /// Runs these controllers forever, and restarts them when the driver returns with another name
-    /// or other capabilities.
+    /// Runs the given controllers forever. Restarts them if the driver reports another name or
+    /// other capabilities, for example after an upgrade.
     async fn run_controllers(
         &self,
         controllers: &[Controller],

@@ -49,20 +49,20 @@ use self::transport::{ClientPurpose, HttpTransport};
 /// manager of our writes.
 const DEFAULT_USER_AGENT: &str = concat!("csi-identity/", env!("CARGO_PKG_VERSION"));
 
-/// How long a read waits for the start of its response. The same timeout applies between the parts
-/// of every response body, except in a watch.
+/// How long a read request to the API server waits for the response headers. This is also the
+/// longest time for which the body of any response, except a watch, may send no data.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a write waits for the start of its response.
+/// How long a write request to the API server waits for the response headers.
 ///
-/// The API server can queue a write for 15 s, and then allows the write 34 s. A shorter timeout
-/// would cancel each write that has to wait for a slow admission webhook.
+/// The API server can queue a write for 15 s, and then work on the write for 34 s. A shorter
+/// timeout would cancel each write that has to wait for a slow admission webhook.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(50);
 /// The default limit of concurrent requests for one client. Each concurrent request has its own
 /// connection, which takes memory in both the client and the server.
 pub(crate) const FEW_CONCURRENT_REQUESTS: usize = 8;
 /// The limit of concurrent requests for a controller that manages the whole cluster.
 pub(crate) const MANY_CONCURRENT_REQUESTS: usize = 16;
-/// How often a request is retried after HTTP 429, 503 or 504.
+/// How many times a request is retried after HTTP 429, 503 or 504.
 const MAX_RETRIES: u32 = 5;
 /// The backoff before the first retry of a request. The server can request a longer delay.
 const FIRST_RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -84,7 +84,7 @@ pub fn connect(config: Config) -> kube::Result<Client> {
 }
 
 /// Creates a client like [`connect`], and loads the credentials immediately. If the kubeconfig has
-/// a login plugin, the plugin is killed after `timeout`.
+/// a login plugin (`exec`), that plugin runs now, and is killed if it takes longer than `timeout`.
 ///
 /// # Errors
 ///
@@ -100,8 +100,8 @@ pub async fn log_in(config: Config, timeout: Duration) -> Result<Client, Connect
 /// The address, TLS settings, proxy and credentials of an API server. All clients that are created
 /// from one `ApiServer` share the credentials, but no connections.
 pub(crate) struct ApiServer {
-    /// The address and other settings, without the tokens and the login plugin, which
-    /// `credentials_provider` handles.
+    /// The API server's address and other client settings. The tokens and the login plugin are
+    /// removed, because `credentials_provider` handles them.
     config: Config,
     tls: TlsSettings,
     proxy: Option<ApiServerProxy>,
@@ -112,7 +112,8 @@ pub(crate) struct ApiServer {
 }
 
 impl ApiServer {
-    /// Validates `config` and reads the credential files. Fails if the settings can never work.
+    /// Validates `config` and reads the credential files. Fails if the address, the proxy, a
+    /// certificate or a credential file is invalid.
     pub(crate) fn new(mut config: Config) -> Result<Arc<Self>, ConnectError> {
         config.cluster_url = kubeconfig::remove_url_credentials(&config.cluster_url)?;
         if !matches!(config.cluster_url.scheme_str(), Some("http" | "https")) {
@@ -163,17 +164,19 @@ impl ApiServer {
             .expect("only the settings can cause an error, and `check_credentials` has tried them")
     }
 
-    /// Makes all clients use new HTTP/1 connections for their later requests.
+    /// Makes all clients of this API server use new HTTP/1 connections for their later requests.
     pub(crate) fn reconnect(&self) {
         self.reconnect_count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether an API server has ever served or refused a request of this process.
+    /// Whether any request of this process has ever received a response from the API server, other
+    /// than a server error (5xx).
     pub(crate) fn has_responded(&self) -> bool {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Builds a client from the layers that the overview of this module lists.
+    /// Builds an API server client with a concurrency limit, an optional rate limit, timeouts,
+    /// retries and authentication.
     fn build_client(
         self: &Arc<Self>,
         purpose: ClientPurpose,

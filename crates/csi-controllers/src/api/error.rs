@@ -1,4 +1,5 @@
-//! Defines the errors of the controllers, and what each error means for the work on an object.
+//! Defines the errors of the controllers, and what each error means for the reconciliation of an
+//! object.
 
 use std::error::Error as StdError;
 use std::iter::successors;
@@ -11,45 +12,51 @@ use crate::api::event_cause::FailureCause;
 use crate::api::missing_api::is_missing_api;
 use crate::api::single_line::to_single_line;
 
-/// The reason why the work on an object did not finish. The variant decides when the work is
-/// retried, and whether the user sees the error.
+/// The reason why a controller could not finish reconciling an object. The variant decides when the
+/// controller retries, and whether the user sees the error.
 ///
 /// The message can contain text that users have written, so it is displayed as one line of limited
 /// length.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReconcileError {
-    /// The object was deleted, so no work remains.
+    /// The object was deleted, so there is nothing left to reconcile.
     #[error("the object was deleted")]
     ObjectDeleted,
-    /// Another client has changed the object. The work is retried almost immediately.
+    /// Another client has changed the object at the same time. The controller retries almost
+    /// immediately.
     #[error("the object has changed")]
     Conflict,
-    /// The next attempt is not due yet, because a backoff or a delay is still running.
+    /// It is too early for the next attempt to reconcile the object, because a backoff or a delay
+    /// has not ended.
     #[error("waiting for the next attempt")]
     NotDue,
-    /// The API server is unreachable or overloaded. The work is retried at a short, fixed interval
-    /// for as long as the outage lasts.
+    /// The API server is unreachable or overloaded. The controller retries at a short, fixed
+    /// interval for as long as the outage lasts.
     #[error("{}", to_single_line(.0))]
     ApiServerUnavailable(String),
-    /// The operation is still in progress, and nothing is wrong. The work is retried after a
-    /// backoff, without a warning.
+    /// The operation is still in progress, and nothing is wrong. The controller checks again after
+    /// a backoff, without a warning.
     #[error("{0}")]
     Pending(&'static str),
-    /// The work has failed. The error is reported, and the work is retried after a backoff.
+    /// The operation has failed with this message. The controller reports the error, and retries
+    /// after a backoff.
     #[error("{}", to_single_line(.0))]
     Failed(String),
-    /// Another object that the work needs is missing or not ready. This is handled like `Failed`,
-    /// and the event also records the cause for `csi-identity status`.
+    /// Another object that the operation needs, such as a StorageClass, is missing or not ready.
+    /// The controller reports the error and retries after a backoff. The warning event also records
+    /// the cause for `csi-identity status`.
     #[error("{}", to_single_line(.1))]
     Blocked(FailureCause, String),
-    /// The controller lacks an RBAC permission. This is handled like `Failed`.
+    /// The controller lacks an RBAC permission. The controller reports the error, and retries after
+    /// a backoff.
     #[error("API server: {}", to_single_line(.0))]
     Forbidden(String),
-    /// The cluster is too old for an API, or lacks the API's CRD. This is handled like `Failed`.
+    /// The cluster is too old for an API, or lacks the API's CRD. The controller reports the error,
+    /// and retries after a backoff.
     #[error("{}", to_single_line(.0))]
     MissingApi(String),
-    /// A call to the driver has failed with this gRPC code and message. This is handled like
-    /// `Failed`.
+    /// A call to the driver has failed with this gRPC code and message. The controller reports the
+    /// error, and retries after a backoff.
     #[error("{}: {}", code_name(*.0), to_single_line(.1))]
     Driver(Code, String),
 }
@@ -91,10 +98,12 @@ impl ReconcileError {
         if let Self::Driver(code, _) = self { Some(*code) } else { None }
     }
 
-    /// Converts the error of a write to an object that could be read.
+    /// Converts the error of a write request for an object that the controller has read
+    /// successfully.
     ///
-    /// Unlike `From`, this treats HTTP 500 as a failure of this one object. An unreachable
-    /// admission webhook causes the same code as a broken API server, but only for some objects.
+    /// The `From` conversion treats HTTP 500 as an outage of the API server, but this function
+    /// treats it as a failure of this one object. An unreachable admission webhook also causes HTTP
+    /// 500, and affects only some objects.
     pub(crate) fn from_write_error(error: kube::Error) -> Self {
         match error {
             kube::Error::Api(status) if status.code == 500 => Self::from_rejected_request(&status),

@@ -7,18 +7,19 @@ pub(crate) const CAUSE_ANNOTATION: &str = "csi-identity/cause";
 /// The reason why an operation failed, as recorded on a warning event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureCause {
-    /// The StorageClass or the data source is missing or not bound. That object may have been
-    /// created together with the PVC, so a short wait is normal.
+    /// The PVC's StorageClass or data source does not exist, or the data source is not bound. This
+    /// is normal for a short time if these objects are created together with the PVC.
     DependencyMissing,
     /// The VolumeSnapshot to restore is not ready. The upload of a snapshot can take hours.
     SnapshotNotReady,
-    /// The cause is any other error, or a value that only a later release knows.
+    /// The cause is any other error, or an unknown annotation value that a later release has
+    /// written.
     Other,
 }
 
 impl FailureCause {
-    /// Returns the value of the annotation for this cause. The values must not change, because
-    /// other releases read them.
+    /// Returns the value of the Event annotation `csi-identity/cause` for this cause. The values
+    /// must not change, because other releases read them.
     pub(crate) fn annotation_value(self) -> &'static str {
         match self {
             Self::DependencyMissing => "DependencyMissing",
@@ -27,7 +28,8 @@ impl FailureCause {
         }
     }
 
-    /// Parses the value of the annotation. An unknown value becomes `Other`.
+    /// Parses the value of the Event annotation `csi-identity/cause`. An unknown value becomes
+    /// `Other`.
     pub(crate) fn from_annotation_value(value: &str) -> Self {
         let known = [Self::DependencyMissing, Self::SnapshotNotReady];
         known.into_iter().find(|cause| cause.annotation_value() == value).unwrap_or(Self::Other)

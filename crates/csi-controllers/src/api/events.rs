@@ -29,36 +29,41 @@ use crate::api::single_line::to_single_line;
 
 /// The API server's limit for the length of an Event's name.
 const MAX_EVENT_NAME_BYTES: usize = 253;
-/// How many normal events can be queued. Further events are dropped, as in the upstream sidecars.
+/// How many Events of type Normal can wait to be written. Further events are dropped, as in the
+/// upstream sidecars.
 const MAX_QUEUED_NORMAL_EVENTS: usize = 1000;
-/// How many warnings can be queued. Further warnings are dropped.
+/// How many Events of type Warning can wait to be written. Further warnings are dropped.
 const MAX_QUEUED_WARNINGS: usize = 10_000;
-/// How often the write of a warning is retried while the API server is unreachable. Retries matter
-/// because some warnings, such as a leak, are reported only once.
+/// How many times the write of a warning Event is retried while the API server is unreachable.
+/// Retries matter because some warnings, such as the warning about a leaked volume, are emitted
+/// only once.
 const WARNING_RETRIES: u32 = 12;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The HTTP status codes after which a warning is retried. An overloaded API server returns them,
-/// and so does a gateway that has lost its API server. 504 is not retried, because a slow webhook
-/// also causes that code.
+/// The HTTP status codes after which the write of a warning Event is retried. An overloaded API
+/// server returns them, and so does a gateway that has lost its API server. 504 is not retried,
+/// because a slow webhook also causes that code.
 const OUTAGE_CODES: [u16; 3] = [429, 502, 503];
 
-/// The `type` of an Event. The `Debug` output is the value that is written.
+/// The `type` of an Event. The name of the variant is written to the Event unchanged.
 #[derive(Clone, Copy, Debug, Hash)]
 enum EventType {
     Normal,
     Warning,
 }
 
-/// Queues events, which background tasks write with the driver's name as their source.
+/// Emits Kubernetes Events without blocking. The Events are queued, and background tasks write them
+/// with the driver's name as their source.
 #[derive(Clone)]
 pub(crate) struct EventRecorder {
     normal_events: mpsc::Sender<QueuedEvent>,
-    /// The keys of the queued `warnings`, in the order in which the warnings are written.
+    /// The order in which the queued warning Events are written. Each item is a key of the map
+    /// `warnings`.
     warning_keys: mpsc::UnboundedSender<u64>,
     warnings: QueuedWarnings,
 }
 
-/// The warnings that wait to be written, by a key that identifies duplicates.
+/// The warning Events that wait to be written. The key is a hash that is equal for warnings that
+/// replace each other.
 type QueuedWarnings = Arc<Mutex<HashMap<u64, Box<QueuedEvent>>>>;
 
 /// An event that waits to be written.
@@ -75,9 +80,9 @@ impl EventRecorder {
     /// Starts the background tasks that write events. The tasks end when all clones of the recorder
     /// are dropped. `instance` is the name of the node or of this replica.
     ///
-    /// Normal events share the concurrency limit of `client` with its other requests, so that they
-    /// do not slow down a burst of work. Warnings use `warning_client`, so they wait for neither,
-    /// unless a rate limit applies to both clients.
+    /// Events of type Normal use `client`, and count towards its limit of concurrent requests.
+    /// Warnings use the separate `warning_client`, so that they do not wait for other requests,
+    /// unless both clients share a rate limit.
     pub(crate) fn start(
         client: Client,
         warning_client: Client,
@@ -110,8 +115,8 @@ impl EventRecorder {
         }
     }
 
-    /// Queues a warning about an error. The warning replaces a queued warning for the same object
-    /// and reason.
+    /// Queues a warning Event about an error. If a warning with the same object and reason is still
+    /// queued, the new warning replaces it.
     pub(crate) fn emit_warning(
         &self,
         involved_object: ObjectReference,
@@ -135,11 +140,11 @@ impl EventRecorder {
         );
     }
 
-    /// Warns about a volume or snapshot that may have leaked, and that the controllers do not
-    /// delete because it may be in use.
+    /// Emits a warning Event about a volume or snapshot that may be left behind in the storage
+    /// backend. The controllers do not delete that volume or snapshot, because it may be in use.
     ///
-    /// `message` contains the ID and says what to do. The message is also logged, because the
-    /// object may already be deleted, and events expire.
+    /// `message` contains the ID of the volume or snapshot, and tells the user what to do. The
+    /// message is also logged, because the object may already be deleted, and events expire.
     pub(crate) fn report_leak(&self, involved_object: ObjectReference, message: &str) {
         tracing::warn!(
             kind = involved_object.kind,
@@ -160,8 +165,8 @@ impl EventRecorder {
         );
     }
 
-    /// Queues a warning, and replaces a queued warning with the same key. The retries of one object
-    /// therefore cannot displace the warnings of other objects.
+    /// Queues a warning Event, and replaces a queued warning with the same key. An object that
+    /// fails repeatedly therefore cannot fill the queue.
     fn queue_warning(&self, key: u64, queued_event: QueuedEvent) {
         let mut warnings = self.warnings.lock();
         let has_space = warnings.len() < MAX_QUEUED_WARNINGS || warnings.contains_key(&key);
@@ -210,7 +215,8 @@ impl EventWriter {
         }
     }
 
-    /// Writes the queued warnings in the order of `keys`, until the recorder is dropped.
+    /// Writes each queued warning Event when its key arrives on the channel `keys`. Returns when
+    /// the [`EventRecorder`] is dropped.
     async fn write_warnings(
         self,
         mut keys: mpsc::UnboundedReceiver<u64>,
@@ -248,8 +254,8 @@ impl EventWriter {
         }
     }
 
-    /// Builds the Event object. Identical events always get the same name, so that a repeated event
-    /// is detected without any state in this process.
+    /// Builds the Event object. Identical events always get the same name, so that the API server's
+    /// AlreadyExists error reveals a repeated event.
     fn build_event(&self, queued_event: QueuedEvent) -> Event {
         let QueuedEvent { involved_object, event_type, cause, reason, message, time: now } =
             queued_event;
@@ -320,11 +326,11 @@ mod tests {
 
     use super::*;
 
-    /// Starts a recorder with a fake API server, and returns the recorder and the messages of the
-    /// written warnings.
+    /// Starts an [`EventRecorder`] with a fake API server. Returns the recorder, and a channel with
+    /// the message of each warning Event that the server receives.
     ///
-    /// Each request takes one second. For the duration of `outage`, requests fail with the HTTP
-    /// code `status`, or with a refused connection if `status` is `None`.
+    /// Each request takes one second. From the start until the time `outage` has passed, requests
+    /// fail with the HTTP code `status`, or with a refused connection if `status` is `None`.
     fn start(
         outage: Duration,
         status: Option<u16>,

@@ -11,14 +11,16 @@ use std::time::Duration;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// The namespace of the health Event. Kubernetes keeps the Events of all cluster-scoped objects
-/// there.
+/// The namespace of the Event in which the controllers report their problems. Kubernetes keeps the
+/// Events of all cluster-scoped objects there.
 pub(crate) const HEALTH_EVENT_NAMESPACE: &str = "default";
 pub(crate) const HEALTH_EVENT_REASON: &str = "ControllerHealth";
-/// The annotation of the health Event that holds the [`HealthReport`] as JSON.
+/// The annotation that holds the [`HealthReport`] as JSON, on the Event in which the controllers
+/// report their problems.
 pub(crate) const HEALTH_ANNOTATION: &str = "csi-identity/health";
-/// How often a report is written again while its problem lasts. A killed process cannot withdraw
-/// its report, so readers ignore reports that are no longer refreshed.
+/// How often the controllers refresh the Event that reports their problems, while a problem lasts.
+/// A killed process cannot clear its Event, so `csi-identity status` ignores an Event that is no
+/// longer refreshed.
 pub(crate) const HEALTH_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The current problems of the controllers in one process.
@@ -41,18 +43,18 @@ pub struct Outage {
     pub instance: String,
     /// The name of the CSI method, such as `CreateVolume`.
     pub method: String,
-    /// Whether the calls time out or are still running, instead of returning an error.
+    /// Whether the driver calls hang or time out (`true`), or return an error (`false`).
     pub hanging: bool,
-    /// The start of the outage: the time of the first failed call, or of the last success if that
-    /// is later.
+    /// The time when the outage began: the time of the first failed driver call, or of the CSI
+    /// method's last successful call if that is later.
     pub since: Timestamp,
-    /// The number of affected objects, such as PVCs.
+    /// The number of objects, such as PVCs, whose driver calls are failing.
     pub objects: usize,
-    /// The time of the method's last successful call, or `None` if no call has succeeded since the
-    /// controllers started.
+    /// The time of the CSI method's last successful call, or `None` if no call has succeeded since
+    /// the controllers started.
     pub last_success: Option<Timestamp>,
-    /// The time of the latest failed call. After a repair, the outage is still reported until the
-    /// next retry.
+    /// The time of the latest failed driver call. If the storage was repaired after this time, the
+    /// outage is still reported until the controllers retry.
     pub last_attempt: Option<Timestamp>,
     /// The most informative error message of the failed calls.
     pub error: String,
@@ -67,9 +69,10 @@ pub struct Pause {
     pub instance: String,
     /// The names of the paused controllers, such as `provisioner`.
     pub controllers: Vec<String>,
-    /// The time when the controllers began to wait.
+    /// The time when the controllers began to wait for their driver to become ready.
     pub since: Timestamp,
-    /// The reason why the driver is not ready: the failing check, or the result of Probe.
+    /// The reason why the driver is not ready: the driver's failing health check, or the result of
+    /// Probe.
     pub reason: String,
 }
 

@@ -18,8 +18,8 @@ impl<'de, K: Deserialize<'de>> Deserialize<'de> for WithoutManagedFields<K> {
     }
 }
 
-/// Wraps a serde deserializer, visitor or seed, so that the fields of the object and of its
-/// metadata are read through [`FilteredMapAccess`].
+/// A wrapper for a serde deserializer, visitor or seed that skips `managedFields` while a
+/// Kubernetes object is parsed. [`FilteredMapAccess`] does the skipping.
 struct ManagedFieldsFilter<T>(T);
 
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for ManagedFieldsFilter<D> {
@@ -67,7 +67,8 @@ struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 /// Reads the entries of a map, and skips the entry `managedFields`.
 struct FilteredMapAccess<A> {
     map: A,
-    /// Whether the latest key was `metadata`, so that the next value has to be filtered too.
+    /// Whether the key that was just read is `metadata`. If so, `managedFields` has to be skipped
+    /// inside the next value.
     is_metadata: bool,
 }
 

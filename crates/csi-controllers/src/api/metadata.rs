@@ -10,7 +10,8 @@ use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::{Api, ApiObject};
 
-/// Adds or removes a finalizer on a cluster-scoped object of a built-in kind, as `is_wanted` says.
+/// Adds a finalizer to a cluster-scoped object of a built-in kind if `is_wanted` is true, and
+/// otherwise removes the finalizer.
 ///
 /// The API server merges the lists of finalizers, so this takes one request and never conflicts
 /// with another write.
@@ -38,8 +39,8 @@ where
     }
 }
 
-/// Adds or removes a finalizer on a custom resource, as `is_wanted` says, and retries after a
-/// conflict.
+/// Adds a finalizer to a custom resource if `is_wanted` is true, and otherwise removes the
+/// finalizer. Retries after a conflict.
 ///
 /// Does nothing if the object was deleted, or was replaced by an object with another UID.
 pub(crate) async fn set_custom_resource_finalizer<K>(
@@ -96,8 +97,8 @@ pub(crate) async fn update_metadata<K: Resource<DynamicType = ()>>(
     }
 }
 
-/// Adds or removes a finalizer in `metadata`, without a request. Returns whether the finalizers
-/// have changed.
+/// Adds a finalizer to `metadata` if `is_wanted` is true, and otherwise removes the finalizer. This
+/// changes only the value in memory. Returns whether the finalizers have changed.
 pub(crate) fn change_finalizer(
     metadata: &mut ObjectMeta,
     finalizer: &str,

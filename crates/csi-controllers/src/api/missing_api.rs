@@ -7,12 +7,12 @@
 use kube::core::Status;
 use serde_json::json;
 
-/// The entry in `details.causes` that marks a 404 response as a missing API. The response keeps its
-/// usual code and reason.
+/// The reason that our HTTP client adds to `details.causes` of a 404 response if the cluster lacks
+/// a whole API, and not only one object. The response keeps its usual code and reason.
 const MISSING_API_CAUSE: &str = "MissingAPI";
 
-/// The first Kubernetes version with each API that is newer than CSI 1.0 (Kubernetes 1.13). Each
-/// entry has the API version, the resource and the Kubernetes version.
+/// The Kubernetes version that introduced each API, for the APIs that Kubernetes 1.13 (the first
+/// with CSI 1.0) lacks. Each entry has the API version, the resource and the Kubernetes version.
 const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 5] = [
     ("coordination.k8s.io/v1", "leases", "1.14"),
     ("storage.k8s.io/v1", "csinodes", "1.17"),
@@ -24,10 +24,11 @@ const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 5] = [
 /// The API groups whose CRDs are part of external-snapshotter.
 const SNAPSHOT_GROUPS: [&str; 2] = ["snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
 
-/// Returns a new body with advice if a 404 response means that a whole API is missing. Returns
-/// `None` for any other 404 response.
+/// Returns a replacement for the body of a 404 response if the cluster lacks the whole API. The new
+/// body names the API, and tells the user what to install or upgrade. Returns `None` for any other
+/// 404 response.
 ///
-/// `path` is the path of the request, without the prefix from the server's URL.
+/// `path` is the path of the request, without any path prefix that the server's URL has.
 pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> {
     let (api, plural) = parse_resource_path(path)?;
     let group = api.split('/').next().unwrap_or_default();
@@ -58,7 +59,8 @@ pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> 
     Some(status.to_string())
 }
 
-/// Whether the request failed because the cluster does not have its API.
+/// Whether an error from the API server means that the cluster lacks the whole API, and not only
+/// the requested object.
 pub(crate) fn is_missing_api(status: &Status) -> bool {
     status
         .details

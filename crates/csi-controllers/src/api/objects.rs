@@ -35,8 +35,8 @@ pub(crate) struct Api<K> {
     client: Client,
     /// Builds the requests for the URL path of the resource.
     requests: Request,
-    /// The URL path of the resource in the namespace `default`, if this client spans all
-    /// namespaces.
+    /// The URL path of the resource in the namespace `default`, for cheap reads that test the
+    /// connection. It is `None` unless this client covers all namespaces of a namespaced resource.
     single_key_path: Option<String>,
     kind: PhantomData<fn() -> K>,
 }
@@ -88,8 +88,8 @@ impl<K: ApiObject> Api<K> {
         self.requests.url_path.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Returns a URL path of this resource in which a list by name reads only one key of etcd. The
-    /// connection check uses this path for a cheap read.
+    /// Returns the URL path of this resource for a cheap read that tests the connection. The path
+    /// covers at most one namespace, so a list that selects one name reads only one key of etcd.
     pub(crate) fn single_key_path(&self) -> &str {
         self.single_key_path.as_ref().unwrap_or(&self.requests.url_path)
     }
@@ -166,8 +166,8 @@ impl<K: ApiObject + Serialize> Api<K> {
         parse::parse_object(&self.post(object).await?)
     }
 
-    /// Creates an object, and parses only enough of the response to know that the API server has
-    /// sent it.
+    /// Creates an object without returning it. Only the resourceVersion in the response is parsed,
+    /// to confirm that the response comes from the API server and not from a proxy.
     ///
     /// If `object` is passed by value, its memory is freed before the request waits to be sent.
     pub(crate) async fn create_without_parsing(&self, object: impl Borrow<K>) -> kube::Result<()> {
@@ -179,7 +179,7 @@ impl<K: ApiObject + Serialize> Api<K> {
     }
 
     /// Replaces a whole object. `object` has no `managedFields`, so the API server keeps the
-    /// existing entries.
+    /// `managedFields` that it has stored.
     pub(crate) async fn replace(&self, name: &str, object: &K) -> kube::Result<K> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
         let request = self.requests.replace(name, &PostParams::default(), body);

@@ -21,8 +21,8 @@ impl<'a, K: ApiObject> PaginatedList<'a, K> {
         Self { objects, query: Some(query.limit(PAGE_SIZE)) }
     }
 
-    /// Reads the next page, or returns `None` after the last page. Objects that cannot be parsed
-    /// are logged.
+    /// Reads the next page, or returns `None` after the last page. Logs a warning for each object
+    /// that cannot be parsed.
     pub(crate) async fn next_page(&mut self) -> kube::Result<Option<ListPage<K>>> {
         let Some(mut query) = self.query.take() else { return Ok(None) };
         let page = loop {
@@ -82,8 +82,9 @@ mod tests {
 
     use super::*;
 
-    /// A partial list must be an error, because callers delete and detach the volumes that no
-    /// listed object uses.
+    /// Checks that a paginated list returns an error if its second page fails. An incomplete list
+    /// must not look complete, because the controllers delete and detach the volumes that no listed
+    /// object uses.
     #[tokio::test]
     async fn a_list_that_fails_on_a_later_page_is_an_error() {
         let server = tower::service_fn(async |request: http::Request<Body>| {

@@ -28,7 +28,7 @@ pub(crate) struct ListPage<K> {
 #[error("cannot parse {} at or after its field {field:?}", to_single_line(&self.full_name()))]
 pub(crate) struct UnparsableObject {
     pub(crate) metadata: MinimalMetadata,
-    /// The name of the last field before the parse error.
+    /// The name of the last JSON field that was read before the parse error.
     field: String,
 }
 
@@ -107,14 +107,15 @@ pub(crate) fn parse_minimal_metadata(text: &str) -> MinimalMetadata {
     serde_json::from_str::<MetadataOnly>(text).map(|object| object.metadata).unwrap_or_default()
 }
 
-/// Returns the error for a response that the API server would never send.
+/// Returns the error for a response that is truncated or not in the API server's format, such as a
+/// proxy's HTML page.
 pub(crate) fn unexpected_response_error() -> kube::Error {
     kube::Error::Service("the response is incomplete, or comes from a proxy or gateway".into())
 }
 
 impl UnparsableObject {
-    /// Returns an object that has only the namespace, name and UID. These fields are enough to
-    /// report a deletion.
+    /// Returns a placeholder for the unparsable object, with only its namespace, name and UID.
+    /// These fields are enough to tell a controller that the object was deleted.
     pub(crate) fn to_stub_object<K: DeserializeOwned>(&self) -> Option<K> {
         let MinimalMetadata { namespace, name, uid, .. } = &self.metadata;
         let metadata = json!({"namespace": namespace, "name": name, "uid": uid});
@@ -137,8 +138,9 @@ impl From<UnparsableObject> for kube::Error {
     }
 }
 
-/// Returns the name of the last JSON field before a parse error. Returns `metadata` if that name
-/// does not look like a field of the Kubernetes API, because the name could then be a user's data.
+/// Returns the name of the last JSON field before a parse error. If that name does not look like a
+/// field of the Kubernetes API, it may be a user's secret data, and the fixed text `metadata` is
+/// returned instead.
 fn field_before_error(text: &str, error: &serde_json::Error) -> String {
     let earlier_lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
     let position = earlier_lines.map(str::len).sum::<usize>() + error.column();

@@ -2,10 +2,10 @@
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-/// The suffixes for powers of 1024. The index is the exponent.
+/// The suffixes of Kubernetes quantities for powers of 1024. The index is the exponent.
 const BINARY_SUFFIXES: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-/// The suffixes for powers of ten, with their exponents. A quantity can also end in an explicit
-/// exponent such as `e9`.
+/// The suffixes of Kubernetes quantities for powers of ten, with their exponents. A quantity can
+/// also end in an explicit exponent such as `e9`.
 const DECIMAL_SUFFIXES: [(&str, i32); 10] = [
     ("n", -9),
     ("u", -6),

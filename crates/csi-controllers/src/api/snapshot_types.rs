@@ -69,7 +69,7 @@ pub(crate) struct SnapshotContentSource {
     pub(crate) group_snapshot_handles: Option<GroupSnapshotHandles>,
 }
 
-/// The driver's IDs of an existing group snapshot and of its member snapshots.
+/// The IDs that the driver has given to an existing group snapshot and to its member snapshots.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct GroupSnapshotHandles {
@@ -104,13 +104,14 @@ pub(crate) enum SnapshotKind {
     /// The object is a VolumeSnapshotContent.
     #[default]
     Single,
-    /// The object is a VolumeGroupSnapshotContent in this API version.
+    /// The object is a VolumeGroupSnapshotContent. The string is its API version, such as
+    /// `v1beta2`.
     Group(&'static str),
 }
 
 impl SnapshotKind {
-    /// Returns the API resource of the matching class: VolumeSnapshotClass or
-    /// VolumeGroupSnapshotClass.
+    /// Returns the API resource VolumeSnapshotClass for a single snapshot, or
+    /// VolumeGroupSnapshotClass for a group snapshot.
     pub(crate) fn class_resource(self) -> ApiResource {
         let kind = SnapshotContent::kind(&self).replace("Content", "Class");
         ApiResource {

@@ -10,8 +10,8 @@
 //!   for a backoff, and then continues in its previous state.
 //!
 //! A synced watch becomes unsynced when the server no longer has its resourceVersion, when etcd was
-//! restored from a backup, and when the periodic resync is due. The resync finds work that was lost
-//! for any reason. Every wait for the server has a timeout.
+//! restored from a backup, and when the periodic resync is due. A *resync* reads all objects again,
+//! and so finds changes that were missed for any reason. Every wait for the server has a timeout.
 //!
 //! During a resync, a controller receives no new changes for that resource. A low `--kube-api-qps`
 //! therefore delays new work in a large cluster.
@@ -42,7 +42,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The longest backoff while the cluster lacks the watched API. This backoff is long, because the
 /// API appears only with a cluster upgrade or a new CRD.
 const MAX_BACKOFF_WITHOUT_API: Duration = Duration::from_secs(60);
-/// How long after its timeout a watch may still be open before the watch counts as broken.
+/// How long a watch request may stay open after the API server should have ended it. After this
+/// time, the watch counts as broken.
 const WATCH_END_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The timeout of the first watch request after a failure. The request is short, because only an
 /// event or a regular end proves that the watch works again.
@@ -51,15 +52,17 @@ const WATCH_SECONDS_AFTER_FAILURE: u32 = 5;
 /// A callback that receives each event of a watch. The callback must not block.
 pub(crate) type WatchListener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
 
-/// How a watch gets the objects that already exist.
+/// How a watch gets the objects that already exist when the watch starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InitialSync {
-    /// The watch reads a paginated list, and reports the objects between `Init` and `InitDone`.
-    /// Before Kubernetes 1.34, etcd has to serve this list.
+    /// The watch reads the existing objects with a paginated list. It reports the event `Init`, one
+    /// `InitApply` for each object, and then `InitDone`. Before Kubernetes 1.34, etcd has to serve
+    /// this list.
     List,
-    /// The API server streams the objects from its cache, and the watch reports them as `Apply`.
-    /// This is cheap enough for every node of a large cluster. However, the listener never learns
-    /// when it has all objects, and an interruption can hide a deletion.
+    /// The API server sends the existing objects from its cache at the start of the watch request,
+    /// and the watch reports each as an `Apply` event. This is cheap enough for every node of a
+    /// large cluster. However, the listener never learns when it has all objects, and an
+    /// interruption can hide a deletion.
     Stream,
 }
 
@@ -111,15 +114,17 @@ struct RunningWatch<K> {
     version: Option<String>,
     /// The time when all objects were last read.
     last_sync: Instant,
-    /// The number of objects at the last sync. The resync period grows with this number.
+    /// The number of objects when the watch last read all objects. With more objects, the watch
+    /// reads them again less often.
     object_count: u32,
-    /// The time when the current attempt began or last received data. A failure counts from this
-    /// time.
+    /// The time when the current list or watch request began, or last received data. If the request
+    /// fails, the duration of the failure is measured from this time.
     last_activity: Instant,
-    /// The largest number of objects that an unfinished list has returned since the last complete
-    /// list.
+    /// The largest number of objects that any attempt to list all objects has received so far. An
+    /// attempt counts as progress only if it gets further. A complete list resets the number to 0.
     max_listed_objects: u32,
-    /// How many times in a row the server has refused to stream the existing objects.
+    /// How many times in a row the server has refused to send the existing objects at the start of
+    /// a watch request.
     stream_refusals: u32,
     backoff: Duration,
 }
@@ -204,8 +209,8 @@ impl<K: ApiObject> RunningWatch<K> {
         Ok(())
     }
 
-    /// Makes one watch request, and passes its events to the listener until the request ends or a
-    /// resync is due.
+    /// Makes one watch request, and passes its events to the listener until the request ends, or
+    /// until it is time to read all objects again.
     async fn watch_changes(&mut self, client: &Client) -> Result<(), ReconcileError> {
         let has_failed = self.watch_health.failure().is_some();
         let path = self.watch.objects.single_key_path();
@@ -339,7 +344,7 @@ impl<K: ApiObject> RunningWatch<K> {
         self.back_off(is_new_error, &error).await;
     }
 
-    /// Logs the error if it is new, sleeps for the backoff, and doubles the backoff.
+    /// Logs the error if `is_new_error` is true, sleeps for the backoff, and doubles the backoff.
     async fn back_off(&mut self, is_new_error: bool, error: &ReconcileError) {
         if is_new_error {
             tracing::warn!("cannot watch {}, retrying: {error}", self.watch_health.resource);

@@ -14,7 +14,8 @@ pub(crate) struct WatchIndex<V>(Arc<Mutex<IndexState<V>>>);
 
 struct IndexState<V> {
     values: HashMap<Box<str>, V>,
-    /// Whether the watch has finished its current list of all objects.
+    /// Whether the watch has finished listing all existing objects, so that the index lacks no
+    /// object.
     is_complete: bool,
 }
 
@@ -73,7 +74,8 @@ impl<V: Clone> WatchIndex<V> {
         Some(name.to_string())
     }
 
-    /// Removes an object whose deletion the watch has not reported.
+    /// Removes an object from the index. This is for an object that is known to be deleted,
+    /// although the watch has not reported the deletion.
     pub(crate) fn remove(&self, name: &str) {
         self.0.lock().values.remove(name);
     }

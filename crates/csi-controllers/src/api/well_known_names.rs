@@ -15,7 +15,7 @@ pub(crate) fn name_from_uid(prefix: &str, uid: &str, digits: Option<usize>) -> S
 }
 
 /// Replaces all characters except ASCII letters and digits with dashes, as the upstream sidecars do
-/// in the names of Leases and finalizers. A trailing dash is followed by `X`.
+/// in the names of Leases and finalizers. If the result ends with a dash, `X` is appended.
 pub(crate) fn sanitize_name(name: &str) -> String {
     let mut name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
     if name.ends_with('-') {
@@ -43,8 +43,8 @@ pub(crate) const NODE_ID_ANNOTATION: &str = "csi.alpha.kubernetes.io/node-id";
 /// The legacy PVC annotation that names the StorageClass. The annotation takes precedence over
 /// `spec.storageClassName`.
 pub(crate) const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
-/// The PVC annotations that name the driver that has to create the volume. The second key is the
-/// older one.
+/// The PVC annotations that name the driver that has to create the volume. The second annotation is
+/// the deprecated beta version of the first.
 pub(crate) const PROVISIONER_ANNOTATIONS: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 /// The PVC annotation that names the node that the scheduler has selected.

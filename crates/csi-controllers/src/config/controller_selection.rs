@@ -17,8 +17,8 @@ use crate::config::tuning_flags::{
 pub struct Options {
     /// The controllers to run in this process. By default, no controller runs.
     pub controllers: Vec<Controller>,
-    /// The directory where the provisioner records unfinished volumes, so that a restart leaks
-    /// none.
+    /// The directory where the provisioner records the volumes that it is creating, so that a
+    /// restart during CreateVolume leaks no volume.
     pub state_dir: Option<PathBuf>,
     /// The name of the Node object, if it differs from the node ID.
     pub node_name: Option<String>,
@@ -37,22 +37,25 @@ pub struct Options {
 /// Options for controllers that manage all volumes of a driver, and not only the volumes of one
 /// node.
 ///
-/// The deprecated fields still work. Their successors in [`Settings`] take precedence.
+/// The deprecated fields still work. If the field of [`Settings`] that replaces a deprecated field
+/// is set too, the field of [`Settings`] takes precedence.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Whether the replicas elect one leader that does the work.
+    /// Whether the replicas elect one leader that runs the controllers.
     pub leader_election: bool,
     /// The namespace of the Leases. The default is the pod's namespace.
     pub leader_election_namespace: Option<String>,
-    /// Whether a volume is created only in the topology of the selected node.
+    /// Whether a volume is created only in the topology of the node that the scheduler has
+    /// selected.
     pub strict_topology: bool,
     /// Whether the provisioner ignores the driver's topology.
     #[deprecated(note = "add `Topology=false` to `Settings::feature_gates`")]
     pub ignore_topology: bool,
-    /// Whether the driver gets the topology of the cluster for a PVC without a selected node.
+    /// Whether CreateVolume gets the topology of all nodes as its requirement, if a PVC has
+    /// Immediate binding and therefore no selected node.
     #[deprecated(note = "use `Settings::immediate_topology`")]
     pub immediate_topology: bool,
-    /// The filesystem of a volume whose StorageClass sets none.
+    /// The filesystem type of a volume whose StorageClass sets no type.
     #[deprecated(note = "use `Settings::default_fstype`")]
     pub default_fstype: String,
     /// Whether the provisioner publishes the free capacity of each topology segment.
@@ -63,32 +66,34 @@ pub struct ClusterOptions {
     pub capacity_owner: Option<u32>,
     /// Whether a PV is read-only if the only access mode of its PVC is ReadOnlyMany.
     pub controller_publish_readonly: bool,
-    /// Whether the driver gets the names of PVCs, PVs and snapshots.
+    /// Whether the driver gets the Kubernetes names of PVCs, PVs and snapshots as extra parameters
+    /// when it creates a volume or snapshot.
     #[deprecated(note = "use `Settings::extra_create_metadata`")]
     pub extra_create_metadata: bool,
     /// Whether ControllerModifyVolume gets the names of the PVC and the PV.
     pub extra_modify_metadata: bool,
     /// How often the attacher compares the VolumeAttachments with the driver's list of volumes.
     pub reconcile_sync: Duration,
-    /// The prefix of volume names.
+    /// The prefix of the volume names that CreateVolume gets, such as `pvc`.
     #[deprecated(note = "use `Settings::volume_name_prefix`")]
     pub volume_name_prefix: String,
-    /// How many digits of the PVC's UID a volume name has. `None` means all digits, with dashes.
+    /// How many characters of the PVC's UID are used in a volume name, without dashes. `None` means
+    /// the whole UID, with its dashes.
     #[deprecated(note = "use `Settings::volume_name_uuid_length`")]
     pub volume_name_digits: Option<usize>,
-    /// The prefix of snapshot names.
+    /// The prefix of the snapshot names that CreateSnapshot gets, such as `snapshot`.
     #[deprecated(note = "use `Settings::snapshot_name_prefix`")]
     pub snapshot_name_prefix: String,
-    /// How many digits of the VolumeSnapshot's UID a snapshot name has. `None` means all digits,
-    /// with dashes.
+    /// How many characters of the VolumeSnapshot's UID are used in a snapshot name, without dashes.
+    /// `None` means the whole UID, with its dashes.
     #[deprecated(note = "use `Settings::snapshot_name_uuid_length`")]
     pub snapshot_name_digits: Option<usize>,
 }
 
 #[expect(deprecated, reason = "this is where the old fields reach their successors")]
 impl ClusterOptions {
-    /// Copies each deprecated field to the field of `settings` that replaces it, unless that field
-    /// is already set.
+    /// Copies each deprecated field to the field of `settings` that replaces it, unless the field
+    /// of `settings` is already set.
     pub(crate) fn copy_deprecated_fields_to(&self, settings: &mut Settings) {
         let default = Self::default();
         if settings.default_fstype.is_empty() {
@@ -157,8 +162,8 @@ pub enum Controller {
 }
 
 impl Controller {
-    /// Whether a binary that runs only this controller accepts the given flag. Unknown flags are
-    /// accepted.
+    /// Whether a binary that runs only this controller accepts the given flag. The result is also
+    /// `true` for a flag that belongs to no particular controller.
     #[doc(hidden)]
     pub fn has_flag(self, flag: &clap::Arg) -> bool {
         use Controller::*;

@@ -15,11 +15,11 @@ pub(crate) use self::feature_gates::FeatureGates;
 use crate::config::tuning_flags::{DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX};
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
-/// The default resync period for shared volumes, which is the same as in external-attacher and
-/// external-resizer.
+/// How often the controllers of shared volumes read all objects again by default. external-attacher
+/// and external-resizer use the same period.
 const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
-/// The default resync period for local volumes. The period is longer, because every node reads the
-/// objects.
+/// How often the controllers of local volumes read all objects again by default. The period is
+/// long, because every node reads the objects.
 const DEFAULT_RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
 
 /// The final configuration of the controllers. Most fields are named after their flag, and the
@@ -27,20 +27,20 @@ const DEFAULT_RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
 #[derive(Debug)]
 pub(crate) struct ResolvedConfig {
     pub(crate) deployment: DeploymentMode,
-    /// Whether `--node-deployment` is set, so that local volumes are managed with the RBAC
-    /// permissions and behaviour of the upstream sidecars.
+    /// Whether `--node-deployment` is set. The controllers on each node then behave like the
+    /// upstream sidecars with that flag, and need only the RBAC permissions of those sidecars.
     pub(crate) node_deployment: bool,
     pub(crate) controllers: Vec<Controller>,
     pub(crate) features: FeatureGates,
-    /// The options for the CSINode annotation and the startup taint. They can change while the
+    /// The values of `--publish-identity` and `--startup-taint`. They can change while the
     /// controllers run.
     pub(crate) identity_options: watch::Sender<IdentityOptions>,
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) node_name: Option<String>,
     pub(crate) pod_name: Option<String>,
     pub(crate) pod_uid: Option<String>,
-    /// A unique ID of this process. As in external-provisioner, the ID becomes part of the
-    /// provisioner identity in each new PV.
+    /// A unique ID of this process. As in external-provisioner, the ID becomes part of the volume
+    /// attribute `storage.kubernetes.io/csiProvisionerIdentity` of each new PV.
     pub(crate) process_id: String,
     /// The warnings to log at startup, about flags that are ignored or dangerous.
     pub(crate) warnings: Vec<String>,
@@ -49,7 +49,7 @@ pub(crate) struct ResolvedConfig {
     pub(crate) kube_api_qps: Option<f64>,
     pub(crate) kube_api_burst: NonZeroU32,
     pub(crate) retry_interval_start: Duration,
-    /// The longest delay before a retry: `--retry-interval-max`, or the resync period if that is
+    /// The longest delay before a retry: `--retry-interval-max`, or `--resync-period` if that is
     /// shorter.
     pub(crate) max_backoff: Duration,
     pub(crate) resync_period: Duration,
@@ -61,7 +61,8 @@ pub(crate) struct ResolvedConfig {
     /// default.
     timeout: Option<Duration>,
     worker_threads: Option<NonZeroUsize>,
-    /// The timeout and worker count that flags have set for each single controller.
+    /// The timeout and worker count of each controller, from flags such as `--attach-timeout` and
+    /// `--attach-workers`.
     controller_limits: [ControllerLimits; 4],
 
     pub(crate) leader_election_namespace: Option<String>,
@@ -84,11 +85,13 @@ pub(crate) struct ResolvedConfig {
     pub(crate) node_deployment_base_delay: Option<Duration>,
     pub(crate) node_deployment_max_delay: Duration,
 
-    /// Whether the provisioner publishes CSIStorageCapacity objects. The value is `None` for a
-    /// driver with local volumes, which publishes them if it supports GetCapacity.
+    /// Whether the provisioner publishes CSIStorageCapacity objects. `None` means that no flag
+    /// decides this, as for local volumes. The provisioner then publishes the objects if the driver
+    /// supports GetCapacity.
     pub(crate) enable_capacity: Option<bool>,
-    /// How many owner references lead from the pod to the owner of the CSIStorageCapacity objects.
-    /// `None` means that the pod is the owner if its UID is known.
+    /// The owner of the CSIStorageCapacity objects: 0 for this pod, 1 for the pod's owner, and so
+    /// on. With `None`, this pod is the owner if its UID is known, and otherwise the objects have
+    /// no owner.
     pub(crate) capacity_owner_level: Option<u32>,
     pub(crate) capacity_namespace: Option<String>,
     pub(crate) capacity_poll_interval: Duration,
@@ -120,11 +123,13 @@ pub(crate) enum DeploymentMode {
     LeaderElected,
 }
 
-/// How the name of a volume or snapshot in the driver is built from an object's UID.
+/// The format of the names that CreateVolume or CreateSnapshot gets: a prefix, and the UID of the
+/// PVC or VolumeSnapshot.
 #[derive(Debug)]
 pub(crate) struct NameFormat {
     pub(crate) prefix: String,
-    /// How many digits of the UID the name has. `None` means the whole UID, with dashes.
+    /// How many characters of the UID are used in a volume or snapshot name, without dashes. `None`
+    /// means the whole UID, with dashes.
     pub(crate) uid_digits: Option<usize>,
 }
 
@@ -300,9 +305,9 @@ impl ResolvedConfig {
         own_timeout.or(self.timeout).filter(|timeout| !timeout.is_zero()).unwrap_or(default)
     }
 
-    /// Returns the timeout of the calls that query the driver's name and capabilities. The timeouts
-    /// of single controllers do not apply, because they may be hours, and all controllers wait for
-    /// these calls.
+    /// Returns the timeout of the calls that query the driver's name and capabilities. Flags such
+    /// as `--provision-timeout` do not apply, because they may be set to hours, and all controllers
+    /// wait for these calls.
     pub(crate) fn startup_timeout(&self) -> Duration {
         self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(AgentOptions::default().timeout)
     }
@@ -314,7 +319,8 @@ impl ResolvedConfig {
         own_workers.or(self.worker_threads).map_or(default, NonZeroUsize::get)
     }
 
-    /// Whether a setting needs periodic Probe calls, even if no health check causes them.
+    /// Whether Probe has to be called periodically, because `--gate-on-readiness`,
+    /// `--publish-identity` or `--startup-taint` is set.
     pub(crate) fn needs_probes(&self) -> bool {
         *self.gate_on_readiness.borrow() || !self.identity_options.borrow().is_idle()
     }
@@ -329,7 +335,8 @@ impl ResolvedConfig {
         self.controller_limits.iter().find(|limits| limits.controller == controller)
     }
 
-    /// Replaces durations that cannot work, and adds a warning for each.
+    /// Corrects a `--reconcile-sync` of zero, and leader election durations that contradict each
+    /// other. Adds a warning for each correction.
     ///
     /// A leader has to stop before its Lease expires, and needs time to renew the Lease before
     /// that. The retry period must therefore be shorter than the renew deadline, and the renew

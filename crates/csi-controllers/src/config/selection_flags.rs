@@ -16,22 +16,25 @@ pub(crate) enum BinaryKind {
     Local,
     /// A driver with shared volumes, which uses `Args<Shared>`.
     Shared,
-    /// A binary where `--leader-election` selects between local and shared volumes.
+    /// A binary that manages the volumes of the whole cluster if `--leader-election` is set, and
+    /// otherwise the local volumes of its node.
     Agent,
-    /// The `csi-identity` CLI, which checks the combination of flags itself.
+    /// The `csi-identity` CLI. clap accepts any combination of flags for it, because the CLI
+    /// validates the combination itself.
     Sidecar,
-    /// A binary that flattens [`Options`] or [`ClusterOptions`] into its own arguments.
+    /// A user's binary that flattens [`Options`] or [`ClusterOptions`] into its own arguments.
     Custom,
 }
 
 /// The command-line flags of [`ClusterOptions`] for the `csi-identity` binary. If `IS_SIDECAR` is
-/// set, clap accepts any combination of the flags.
+/// false, clap rejects most of the flags unless `--leader-election` is set. If it is true, clap
+/// accepts any combination.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFlags<const IS_SIDECAR: bool>(ClusterOptions);
 
 impl<const IS_SIDECAR: bool> ClusterFlags<IS_SIDECAR> {
-    /// Returns the parsed options, and copies the flags that also apply to local volumes into
-    /// `settings`.
+    /// Returns the parsed [`ClusterOptions`], and copies the values of `--default-fstype` and
+    /// `--extra-create-metadata` into `settings`.
     pub fn apply(&self, settings: &mut Settings) -> ClusterOptions {
         self.0.copy_deprecated_fields_to(settings);
         self.0.clone()
@@ -210,8 +213,8 @@ impl<const IS_SIDECAR: bool> FromArgMatches for ClusterFlags<IS_SIDECAR> {
     }
 }
 
-/// Declares a flag that takes no value. The explicit value parser lets the CLI recognize such a
-/// flag before clap has built the command.
+/// Declares a flag that takes no value. The value parser is set explicitly, so that the
+/// `csi-identity` CLI can recognize boolean flags before clap has filled in its defaults.
 fn bool_flag(id: &'static str, long: &'static str) -> Arg {
     Arg::new(id).long(long).action(ArgAction::SetTrue).value_parser(clap::value_parser!(bool))
 }

@@ -41,25 +41,26 @@ macro_rules! settings {
                 pub $field: $type,
             )*)*
 
-            /// The options that publish the driver's state on this node. They work with or without
-            /// controllers.
+            /// The options that publish the driver's state on the CSINode, and that remove a
+            /// startup taint. They work with or without controllers.
             #[command(flatten)]
             #[serde(skip)]
             pub identity: IdentityOptions,
             /// The timeout of all driver calls. [`Args`](crate::Args) sets this field if
             /// `--timeout` is given.
             ///
-            /// If this is `None`, the controllers use the plugin's timeout, unless that timeout has
-            /// its default value. In that case, the attacher uses 15 s, the snapshotter 1 min, and
-            /// the other controllers 10 s.
+            /// If this is `None`, the controllers use the timeout in [`csi_identity::AgentOptions`]
+            /// if that timeout differs from its default. Otherwise the attacher uses 15 s, the
+            /// snapshotter 1 min, and the other controllers 10 s.
             #[arg(skip)]
             pub timeout: Option<Duration>,
-            /// Whether the driver gets the names of PVCs, PVs and snapshots. [`Args`](crate::Args)
-            /// sets this field from `--extra-create-metadata`.
+            /// Whether the driver gets the Kubernetes names of PVCs, PVs and snapshots as extra
+            /// parameters when it creates a volume or snapshot. [`Args`](crate::Args) sets this
+            /// field from `--extra-create-metadata`.
             #[arg(skip)]
             pub extra_create_metadata: bool,
-            /// The filesystem of a volume whose StorageClass sets none. [`Args`](crate::Args) sets
-            /// this field from `--default-fstype`.
+            /// The filesystem type of a volume whose StorageClass sets no type.
+            /// [`Args`](crate::Args) sets this field from `--default-fstype`.
             #[arg(skip)]
             pub default_fstype: String,
             /// Whether the driver's code has chosen between local and shared volumes, so that no

@@ -17,14 +17,15 @@ use csi_identity::{Readiness, RegistrationState};
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-/// The prefix of the annotation's key. The driver's name follows, and every valid driver name is
-/// also valid in that part of a key.
+/// The prefix of the key of the CSINode annotation in which a driver publishes its state. The
+/// driver's name follows the prefix. Every valid driver name is allowed there.
 pub(crate) const IDENTITY_ANNOTATION_PREFIX: &str = "csi-identity.github.io/";
 
-/// The width in bytes at which lines are wrapped. `kubectl describe` shows only 138 bytes of a
-/// line.
+/// The width in bytes at which the lines of the driver's CSINode annotation are wrapped.
+/// `kubectl describe` shows only 138 bytes of a line.
 const MAX_LINE_WIDTH: usize = 100;
-/// The size limit of each text from the driver. All annotations of an object share 256 KiB.
+/// The size limit of each text, such as an error message, in the driver's CSINode annotation. The
+/// limit is needed because all annotations of an object share 256 KiB.
 const MAX_TEXT_BYTES: usize = 1024;
 const READY_STATE: &str = "ready";
 const NOT_READY_STATE: &str = "not_ready";
@@ -47,7 +48,7 @@ pub struct Identity {
     /// The state of the driver's registration with the kubelet, or `None` if another process
     /// registers the driver.
     pub registration: Option<Condition>,
-    /// The pod that wrote the annotation, as `namespace/name`.
+    /// The pod that has published this state on the CSINode, as `namespace/name`.
     pub pod: Option<String>,
 }
 
@@ -55,12 +56,14 @@ pub struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Condition {
-    /// The name of the state, as one word. Newer versions may write states that this version does
-    /// not know.
+    /// The name of the readiness or registration state, such as `ready` or `registered`. Newer
+    /// versions may write states that this version does not know.
     pub state: String,
-    /// The time when the state began, by the clock of the node.
+    /// The time when the driver entered this readiness or registration state, by the clock of the
+    /// node.
     pub since: Timestamp,
-    /// The explanation of the state. The text is empty if there is no explanation.
+    /// The explanation of the readiness or registration state, such as the error from Probe. The
+    /// text is empty if there is no explanation.
     pub reason: String,
 }
 
@@ -87,8 +90,8 @@ impl Identity {
         }
     }
 
-    /// Returns this identity with all explanatory texts cleared, so that only the states are
-    /// compared.
+    /// Returns this published driver state with all error messages and reasons cleared. Two results
+    /// are equal if the originals differ only in these texts.
     pub(crate) fn without_reasons(mut self) -> Self {
         self.readiness.reason.clear();
         if let Some(faults) = &mut self.faults {
@@ -102,14 +105,15 @@ impl Identity {
 }
 
 impl Condition {
-    /// Creates a condition. The time is truncated to whole seconds, and the reason is sanitized.
+    /// Creates a readiness or registration state. The time is truncated to whole seconds, and the
+    /// reason becomes one line of limited length.
     pub(crate) fn new(state: &str, since: Timestamp, reason: &str) -> Self {
         let since = Timestamp::from_second(since.as_second()).unwrap_or(since);
         Self { state: state.to_owned(), since, reason: sanitize_text(reason) }
     }
 
-    /// Converts the result of a Probe into a condition. If the state is the same as in `previous`,
-    /// the condition keeps the previous start time.
+    /// Converts the result of a Probe into the readiness [`Condition`] that is published. If the
+    /// state is the same as in `previous`, the condition keeps the previous start time.
     pub(crate) fn from_probe(
         readiness: &Readiness,
         previous: Option<&Self>,
@@ -254,8 +258,8 @@ pod: kube-system/disk-x7k2p
         assert_eq!(since(Readiness::Ready), late);
     }
 
-    /// A regular expression for arbitrary text that often contains the separators of the
-    /// annotation's format.
+    /// A proptest pattern that generates arbitrary text. The text often contains newlines, colons
+    /// and the other separators of the driver's CSINode annotation.
     const ANY_TEXT_PATTERN: &str =
         "((?s:.){0,9}|\n|\n  |: | since |\npod: a/b|\u{1b}|\u{85}){0,200}";
 

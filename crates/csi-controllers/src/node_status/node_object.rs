@@ -81,7 +81,8 @@ impl NodeObjectClient {
 /// An exponential backoff between attempts, which logs only one warning for a whole series of
 /// failures.
 pub(super) struct RetryBackoff {
-    /// The description of the attempted action in log messages, where it follows the word "cannot".
+    /// The action that is retried, such as `remove the startup taint`, for log messages of the form
+    /// "cannot ACTION".
     action: &'static str,
     backoff: Duration,
     has_warned: bool,
@@ -106,8 +107,8 @@ impl RetryBackoff {
         self.log_failure(&format!("{kind} {name:?} not found; check --node-name or $NODE_NAME"));
     }
 
-    /// Sleeps for the backoff after an attempt with this result, and logs an error. A success
-    /// resets the backoff.
+    /// Sleeps before the next attempt. If `result` is a success, the backoff is reset first. If it
+    /// is an error, other than a conflict or a deleted object, the error is logged.
     pub(super) async fn wait(&mut self, result: Result<(), ReconcileError>) {
         match result {
             Ok(()) => self.backoff = MIN_BACKOFF,

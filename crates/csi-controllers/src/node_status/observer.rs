@@ -16,10 +16,12 @@ use super::annotation::{Condition, Identity, sanitize_text};
 
 /// The timeout of NodeGetInfo, which is the same as in the kubelet.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
-/// The largest number of capabilities that is published. CSI defines fewer than ten.
+/// The largest number of plugin capabilities that are published on the CSINode. CSI defines fewer
+/// than ten.
 const MAX_CAPABILITIES: usize = 32;
 
-/// A driver's name, and the identity to publish for that driver.
+/// A driver's name, and the version, capabilities and health to publish for that driver on the
+/// CSINode.
 #[derive(Clone, PartialEq)]
 pub(super) struct ObservedIdentity {
     pub(super) driver: String,
@@ -35,8 +37,9 @@ struct PluginDescription {
     capabilities: Option<Vec<String>>,
 }
 
-/// Sends the driver's identity to `observed` whenever it changes, starting when the driver has
-/// reported its name. A driver that is down keeps its last known version.
+/// Sends the driver's version, capabilities and health to `observed` whenever they change. Nothing
+/// is sent before the driver has reported its name. While the driver is down, its last known
+/// version is sent.
 pub(super) async fn observe_identity(
     monitor: &Monitor,
     plugin_options: &Options,
@@ -147,7 +150,8 @@ async fn describe_plugin(client: &Client) -> Option<PluginDescription> {
     Some(PluginDescription { name, version, capabilities })
 }
 
-/// Returns the name of a plugin capability in the annotation, such as `CONTROLLER_SERVICE`.
+/// Returns the name under which a plugin capability is published on the CSINode, such as
+/// `CONTROLLER_SERVICE`.
 fn capability_name(capability: &PluginCapability) -> Option<String> {
     Some(match capability.r#type? {
         Type::Service(service) => match service::Type::try_from(service.r#type) {

@@ -1,8 +1,8 @@
 //! Finds the names of this process's pod and node in its service account token.
 //!
-//! A Helm chart in which only the images can change gives the registrar neither `POD_NAME` nor
-//! `NODE_NAME`. The token names the pod since Kubernetes 1.21, and the node since 1.30. Between
-//! these versions, the process needs the RBAC permission to `get` its pod.
+//! If this process replaces node-driver-registrar in an unchanged Helm chart, it gets neither
+//! `POD_NAME` nor `NODE_NAME`. The token names the pod since Kubernetes 1.21, and the node since
+//! 1.30. Between these versions, the process needs the RBAC permission to `get` its pod.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -25,8 +25,8 @@ pub(super) struct OwnPod {
 }
 
 impl OwnPod {
-    /// Reads the names from the service account token. Both names are `None` if there is no valid
-    /// token.
+    /// Reads the names of this pod and its node from the service account token. Both names are
+    /// `None` if there is no valid token.
     pub(super) fn read() -> Self {
         let token = std::fs::read_to_string(SERVICE_ACCOUNT_TOKEN_FILE).unwrap_or_default();
         Self::from_token(&token).unwrap_or_default()
@@ -57,7 +57,8 @@ impl OwnPod {
         }
     }
 
-    /// Reads the names from the payload of a JSON Web Token, without verifying the signature.
+    /// Reads the names of the pod and the node from the payload of a JSON Web Token, without
+    /// verifying the signature.
     fn from_token(token: &str) -> Option<Self> {
         let payload = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
         let jwt_claims: Value = serde_json::from_slice(&payload).ok()?;

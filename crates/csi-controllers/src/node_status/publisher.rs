@@ -1,8 +1,9 @@
 //! Keeps the identity annotation on the CSINode up to date, and removes the annotation at shutdown.
 //!
-//! The annotation is written when the identity changes, and when the CSINode is created again. An
-//! idle node keeps one watch open and writes nothing. A failed request causes one warning, and is
-//! retried with a backoff of up to 15 s.
+//! The *identity* is the driver's version, capabilities and health. The annotation is written when
+//! the identity changes, and when the CSINode is created again. While nothing changes, the process
+//! keeps one watch open and writes nothing. A failed request causes one warning, and is retried
+//! with a backoff of up to 15 s.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,20 +21,22 @@ use super::observer::ObservedIdentity;
 use super::write_schedule::WriteSchedule;
 use crate::api::error::ReconcileError;
 
-/// How long the removal of the annotation may take. The timeout is short, because the process waits
-/// for the removal before it exits.
+/// The timeout for removing the driver's annotation from the CSINode at shutdown. The timeout is
+/// short, because the process waits for the removal before it exits.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Writes the observed identity of the driver to the annotation on the CSINode.
+/// Writes the driver's version, capabilities and health to an annotation on the CSINode.
 pub(super) struct IdentityPublisher {
     csi_node: NodeObjectClient,
-    /// The identity to publish, or `None` until the driver has responded.
+    /// The driver's name, version, capabilities and health to publish on the CSINode, or `None`
+    /// until the driver has responded.
     observed: watch::Receiver<Option<ObservedIdentity>>,
-    /// The driver's name in the annotation's key. The name is empty until the driver has responded.
+    /// The driver's name, which is part of the key of its CSINode annotation. The name is empty
+    /// until the driver has responded.
     driver: String,
     schedule: WriteSchedule,
-    /// The annotation value in the latest patch. The API server may have stored the value even if
-    /// no response arrived.
+    /// The value of the CSINode annotation that this process last tried to write. The API server
+    /// may have stored the value even if no response arrived.
     last_sent: Option<String>,
     retry: RetryBackoff,
 }
@@ -48,8 +51,8 @@ impl IdentityPublisher {
         Self { csi_node, observed, driver: String::new(), schedule, last_sent: None, retry }
     }
 
-    /// Keeps the annotation up to date forever. If the driver's name changes, removes the
-    /// annotation for the old name.
+    /// Keeps the driver's annotation on the CSINode up to date forever. If the driver's name
+    /// changes, removes the annotation for the old name.
     pub(super) async fn run(&mut self) -> Infallible {
         loop {
             let observed = self.observed.wait_for(Option::is_some).await.ok();
@@ -65,8 +68,8 @@ impl IdentityPublisher {
         }
     }
 
-    /// Removes the annotation from the CSINode, unless a newer process has replaced it with its own
-    /// value.
+    /// Removes the driver's annotation from the CSINode, unless another driver process has
+    /// overwritten the annotation.
     pub(super) async fn remove_annotation(&mut self) {
         let Some(last_sent) = self.last_sent.take() else { return };
         let attempts = async {
@@ -85,7 +88,8 @@ impl IdentityPublisher {
         }
     }
 
-    /// Makes one attempt to remove the annotation, if this process has written the stored value.
+    /// Makes one attempt to remove the driver's annotation from the CSINode. Does nothing if
+    /// another process has written the annotation's current value.
     async fn try_remove_annotation(&self, last_sent: &str) -> Result<(), ReconcileError> {
         let Some(object) = self.csi_node.get().await? else { return Ok(()) };
         let stored = object.annotations().get(&self.annotation_key());
@@ -100,8 +104,8 @@ impl IdentityPublisher {
         self.csi_node.patch(json!({"metadata": metadata})).await
     }
 
-    /// Watches the CSINode and writes the annotation whenever a write is due. Returns when the
-    /// watch ends or the driver's name changes.
+    /// Watches the CSINode, and writes the driver's annotation whenever the annotation is outdated
+    /// and the rate limit allows a write. Returns when the watch ends or the driver's name changes.
     async fn publish_until_watch_ends(&mut self) -> Result<(), ReconcileError> {
         let mut changes = self.csi_node.watch().await?;
         loop {
@@ -126,8 +130,8 @@ impl IdentityPublisher {
         }
     }
 
-    /// Tells the schedule what the watched CSINode now contains. `csi_node` is `None` if the
-    /// CSINode does not exist.
+    /// Handles a watch event of the CSINode: records the current value of the driver's annotation,
+    /// which decides whether a write is needed. `csi_node` is `None` if the CSINode does not exist.
     fn on_csi_node(&mut self, csi_node: Option<&DynamicObject>, identity: &Identity) {
         let Some(csi_node) = csi_node else {
             self.schedule.on_missing_object();
@@ -143,7 +147,8 @@ impl IdentityPublisher {
         }
     }
 
-    /// Patches the annotation on the CSINode, and records the write in the schedule.
+    /// Writes the driver's state to its annotation on the CSINode, and counts the write for the
+    /// rate limit.
     async fn write_annotation(&mut self, identity: Identity) -> Result<(), ReconcileError> {
         self.last_sent = Some(identity.to_string());
         self.csi_node

@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep};
 use super::node_object::{NodeObjectClient, RetryBackoff};
 use crate::api::error::ReconcileError;
 
-/// How often the CSINode is read while the taint waits only for the driver's entry there.
+/// How often the CSINode is read to check that it lists the driver, while the driver is ready but
+/// the Node still has the startup taint.
 const CSI_NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the driver's entry can be missing from the CSINode before a warning is logged. The
@@ -35,7 +36,8 @@ pub(super) struct StartupTaintRemover<'a> {
     pub(super) monitor: &'a Monitor,
 }
 
-/// A period in which the driver is ready, and only the CSINode prevents the removal of the taint.
+/// A period in which the driver is ready, and the startup taint stays only because the CSINode is
+/// missing, is outdated or does not list the driver.
 struct CsiNodeWait {
     since: Instant,
     has_warned: bool,
@@ -98,11 +100,11 @@ impl StartupTaintRemover<'_> {
         }
     }
 
-    /// Returns the reason why the CSINode does not allow a ready driver to mount volumes on this
-    /// Node, or `None` if the CSINode is correct.
+    /// Checks that the CSINode exists, belongs to this Node, and lists the driver. Returns a
+    /// description of the problem, or `None` if all three are true.
     ///
-    /// A successful registration is not enough, because the Node or CSINode may have changed since
-    /// the kubelet confirmed the registration.
+    /// The driver's successful registration with the kubelet does not prove this, because the Node
+    /// or CSINode may have changed since the kubelet confirmed the registration.
     async fn csi_node_problem(
         &self,
         node: &DynamicObject,

@@ -1,4 +1,5 @@
-//! Decides when the identity annotation is written. This is a state machine without I/O.
+//! Decides when the driver's *identity* (its version, capabilities and health) is written to the
+//! annotation on the CSINode. This is a state machine without I/O.
 //!
 //! The schedule tracks what the CSINode currently contains, as a [`StoredAnnotation`], and limits
 //! the writes with a token bucket. A driver whose readiness flaps gets ten writes, and then one
@@ -12,34 +13,38 @@ use tokio::time::Instant;
 
 use super::annotation::Identity;
 
-/// The number of tokens in the full bucket. Each write of the annotation takes one token.
+/// The size of the token bucket that limits the writes of the driver's CSINode annotation. Each
+/// write takes one token.
 const BUCKET_SIZE: u32 = 10;
-/// The time in which the bucket gains one token.
+/// The time in which the token bucket for writes of the driver's CSINode annotation gains one
+/// token.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
 /// How long this process waits before it restores an annotation that another process has
 /// overwritten. Without the delay, two processes with the same driver would overwrite each other as
 /// fast as they can.
 const OVERWRITE_DELAY: Duration = Duration::from_secs(60);
 
-/// Decides whether and when the identity annotation on the CSINode has to be written.
+/// Decides whether and when the annotation with the driver's state on the CSINode has to be
+/// written.
 pub(super) struct WriteSchedule {
     stored: StoredAnnotation,
-    /// The identity that this process has last written successfully.
+    /// The driver state that this process has last written to the CSINode successfully.
     last_written: Option<Identity>,
-    /// The time at which the token bucket is full again.
+    /// The time at which the token bucket that limits writes to the CSINode will be full again, if
+    /// no further write takes a token.
     full_at: Instant,
 }
 
-/// What the CSINode in the API server currently contains.
+/// Whether the CSINode currently has the driver's annotation, and which process wrote the value.
 #[derive(Clone, Copy)]
 enum StoredAnnotation {
     /// The CSINode does not exist, or has not been read yet.
     NoObject,
     /// The CSINode has no annotation for this driver.
     NoAnnotation,
-    /// The annotation has the value that this process last wrote.
+    /// The driver's annotation on the CSINode has the value that this process last wrote.
     FromThisProcess,
-    /// The annotation has had a value from another process since this time.
+    /// The driver's annotation on the CSINode has had a value from another process since this time.
     FromOtherProcess { since: Instant },
 }
 
@@ -65,7 +70,8 @@ impl WriteSchedule {
         };
     }
 
-    /// Records a successful write, and takes one token from the bucket.
+    /// Records a successful write of the driver's CSINode annotation, and counts the write for the
+    /// rate limit.
     pub(super) fn on_written(&mut self, identity: Identity, now: Instant) {
         self.stored = StoredAnnotation::FromThisProcess;
         self.last_written = Some(identity);
@@ -77,7 +83,8 @@ impl WriteSchedule {
         self.last_written.as_ref().is_some_and(|identity| identity.to_string() == text)
     }
 
-    /// Returns how long to wait before `wanted` is written, or `None` if nothing has to be written.
+    /// Returns how long to wait before the driver state `wanted` may be written to the CSINode
+    /// annotation, or `None` if nothing has to be written.
     pub(super) fn delay(&self, wanted: &Identity, now: Instant) -> Option<Duration> {
         let time_until_tokens = |tokens: u32| {
             let until_full = self.full_at.saturating_duration_since(now);
@@ -120,15 +127,16 @@ mod tests {
 
     const NO_DELAY: Option<Duration> = Some(Duration::ZERO);
 
-    /// Parses an identity with this readiness state. `suffix` is appended to the annotation's text.
+    /// Builds a published driver state with the given readiness, such as `ready`, by parsing the
+    /// text of a CSINode annotation. `suffix` is appended to that text.
     fn identity(state: &str, suffix: &str) -> Identity {
         format!("version: 1\nreadiness: {state} since 2026-01-02T03:04:05Z{suffix}")
             .parse()
             .unwrap()
     }
 
-    /// Simulates one hour in which the wanted identity is offered every second, and returns the
-    /// number of writes. `check` runs after each second.
+    /// Simulates one hour, and returns how many times the CSINode annotation is written. `wanted`
+    /// returns the driver's state for each second, and `check` runs after each second.
     fn count_writes_in_one_hour(
         wanted: impl Fn(u64) -> Identity,
         check: impl Fn(&WriteSchedule, u64, Instant),

@@ -26,8 +26,8 @@ tokio::task_local! {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CallTracker(Arc<Mutex<CallHistory>>);
 
-/// An object that needs work, and whose driver calls are recorded. The object's failed calls count
-/// towards an outage until this value is dropped.
+/// An object in a work queue, such as a PVC, whose driver calls are recorded. Until this value is
+/// dropped, the object's failed calls count as evidence for an outage of the storage backend.
 #[derive(Debug)]
 pub(crate) struct TrackedObject {
     tracker: CallTracker,
@@ -39,10 +39,10 @@ pub(crate) struct TrackedObject {
 #[derive(Debug, Default)]
 struct TrackedObjectState {
     call_context: CallContext,
-    /// Whether the current attempt has called the driver.
+    /// Whether the current attempt to reconcile the object has called the driver.
     has_called_driver: bool,
-    /// Whether the failures of the current attempt are ignored, because the attempt only cleans up
-    /// after a deleted object.
+    /// Whether failed driver calls of the current reconcile attempt do not count as evidence for an
+    /// outage. This is set if the attempt only cleans up after a deleted object.
     ignores_failures: bool,
 }
 
@@ -65,7 +65,8 @@ impl CallTracker {
 }
 
 impl TrackedObject {
-    /// Runs `work`, and attributes all its driver calls to this object.
+    /// Runs the future `work`, and records all driver calls that `work` makes as calls for this
+    /// object.
     pub(crate) fn run_in_scope<F: Future>(
         self: Arc<Self>,
         work: F,
@@ -75,8 +76,9 @@ impl TrackedObject {
 
     /// Records that an attempt to reconcile this object has ended.
     ///
-    /// If the attempt has failed before it called the driver, the object's earlier calls no longer
-    /// count. The object then waits for something else, such as its StorageClass.
+    /// If the attempt has failed without calling the driver, the object is blocked by something
+    /// else, such as a missing StorageClass. Its earlier failed calls then no longer count as
+    /// evidence for an outage of the storage backend.
     pub(crate) fn end_attempt(&self, error: Option<&ReconcileError>) {
         let mut state = self.state.lock();
         let is_retried_soon = matches!(
@@ -101,8 +103,8 @@ impl Drop for TrackedObject {
     }
 }
 
-/// Attributes the current object's calls to a namespace. A cluster-scoped object uses the namespace
-/// of its PVC or VolumeSnapshot.
+/// Sets the namespace under which the outage detection counts the driver calls for the object that
+/// this task reconciles. A cluster-scoped object uses the namespace of its PVC or VolumeSnapshot.
 pub(crate) fn set_call_namespace(namespace: &str) {
     _ = CURRENT_OBJECT.try_with(|object| {
         namespace.clone_into(&mut object.state.lock().call_context.namespace);
@@ -110,27 +112,29 @@ pub(crate) fn set_call_namespace(namespace: &str) {
     });
 }
 
-/// Whether the current object has a namespace, either its own or from [`set_call_namespace`].
+/// Whether the outage detection knows a namespace for the object that this task reconciles: either
+/// the object's own namespace, or a namespace from [`set_call_namespace`].
 pub(crate) fn has_call_namespace() -> bool {
     CURRENT_OBJECT
         .try_with(|object| !object.state.lock().call_context.namespace.is_empty())
         .unwrap_or(false)
 }
 
-/// Sets the node that the current object's next calls attach a volume to or detach a volume from.
+/// Tells the outage detection which node the next attach or detach calls of this task are for.
 pub(crate) fn set_call_node(node: &str) {
     _ = CURRENT_OBJECT
         .try_with(|object| object.state.lock().call_context.node = Some(node.to_owned()));
 }
 
-/// Sets whether the current object's next calls copy data, as a clone, restore or snapshot does.
-/// Such calls do not count as failed when they are slow.
+/// Tells the outage detection whether the next driver calls of this task copy data, as a clone,
+/// restore or snapshot does. These calls do not count as failed when they are slow.
 pub(crate) fn set_call_copies_data(copies_data: bool) {
     _ = CURRENT_OBJECT
         .try_with(|object| object.state.lock().call_context.copies_data = copies_data);
 }
 
-/// Forgets the current object's failed calls, and ignores all failures of the current attempt.
+/// Makes the outage detection ignore the object that this task reconciles: the object's earlier
+/// failed driver calls, and all failed calls of the current attempt.
 pub(crate) fn ignore_call_failures() {
     _ = CURRENT_OBJECT.try_with(|object| {
         object.state.lock().ignores_failures = true;
@@ -138,7 +142,7 @@ pub(crate) fn ignore_call_failures() {
     });
 }
 
-/// Records that a driver call for the current object has started.
+/// Records for the outage detection that this task has started a driver call for its object.
 pub(crate) fn record_call_start(method: &'static str) {
     _ = CURRENT_OBJECT.try_with(|object| {
         let mut state = object.state.lock();
@@ -161,8 +165,11 @@ pub(crate) fn record_call_success(method: &'static str) {
     });
 }
 
-/// Records that the current object's driver call has failed. If the call has timed out, and an
-/// earlier error of the object is more informative, returns that earlier message.
+/// Records for the outage detection that this task's driver call has failed. `has_response` says
+/// whether the error comes from the driver itself.
+///
+/// Usually returns `None`. If the call has timed out, and an earlier error for the same object says
+/// more about the cause, returns the message of that earlier error.
 pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) -> Option<String> {
     let record = |object: &Arc<TrackedObject>| {
         object.tracker.history().record_failure(
@@ -175,8 +182,9 @@ pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) ->
     CURRENT_OBJECT.try_with(record).ok()?
 }
 
-/// Records a failed call for a driver call that could not be made because its Secret is
-/// unavailable. This can be an outage, because one Secret often serves all namespaces.
+/// Records for the outage detection that a driver call could not be made, because its Secret cannot
+/// be read. This counts as a failed call, because one Secret often serves the volumes of all
+/// namespaces.
 pub(crate) fn record_secret_failure(method: &'static str, error: &ReconcileError) {
     if matches!(error, ReconcileError::Failed(_) | ReconcileError::Forbidden(_)) {
         record_call_start(method);

@@ -38,13 +38,14 @@ pub(crate) struct ControllerContext {
 pub(crate) struct InFlightWork(Arc<RwLock<()>>);
 
 impl InFlightWork {
-    /// Registers one running attempt, until the returned guard is dropped. Waits while
-    /// [`Self::drain`] is waiting.
+    /// Counts one reconcile attempt as running, until the returned guard is dropped. If a call of
+    /// [`Self::drain`] is in progress, this function first waits for that call to end.
     pub(crate) async fn enter(&self) -> OwnedRwLockReadGuard<()> {
         Arc::clone(&self.0).read_owned().await
     }
 
-    /// Waits until all running attempts have ended. No new attempt starts during the wait.
+    /// Waits until all running reconcile attempts have ended. No new attempt starts during the
+    /// wait.
     pub(crate) async fn drain(&self) {
         drop(self.0.write().await);
     }

@@ -54,25 +54,30 @@ pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Aborted,
 ];
 
-/// How long a call waits beyond its gRPC deadline, so that the driver's own error can still arrive.
+/// How long the client still waits for a response after the gRPC deadline of a driver call, so that
+/// the driver's own error message can arrive.
 const DEADLINE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// How long a call waits without a response before the connection is checked. Each request of that
-/// check has the same timeout.
+/// How long a driver call can have no response before the client tests whether the connection is
+/// dead. This is also the timeout of each GetPluginInfo call in that test.
 const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A gRPC client for the CSI driver. Clones share the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct DriverClient {
-    /// The current connection, which [`Self::keep_connected`] replaces when it is dead.
+    /// The current connection to the driver, which [`Self::keep_connected`] replaces when it is
+    /// dead.
     channel: watch::Sender<Channel>,
-    /// Requests a connection check. A call notifies this periodically while it has no response.
+    /// Notified periodically while a driver call has no response. [`Self::keep_connected`] then
+    /// tests whether the connection is dead.
     slow_call: Arc<Notify>,
-    /// The identity of the socket file at the time of the last [`Self::describe_driver`].
+    /// The device and inode of the driver's socket file when [`Self::describe_driver`] last ran.
+    /// Other numbers at that path mean that a new driver process has replaced the socket.
     socket_id: Arc<Mutex<Option<FileId>>>,
     /// The driver's name from the latest GetPluginInfo response.
     name: Arc<Mutex<Option<String>>>,
-    /// Makes all running calls fail, after another process has taken over the socket.
+    /// Notified to make all running driver calls fail, after a new driver process has replaced the
+    /// socket file.
     abort_calls: Arc<Notify>,
     metrics: Metrics,
     call_timeout: Duration,
@@ -164,14 +169,14 @@ impl DriverClient {
         self.channel.borrow().clone()
     }
 
-    /// Returns the identity of the file that is now at the socket's path, or `None` if there is no
-    /// such file.
+    /// Returns the device and inode of the file that is now at the path of the driver's socket, or
+    /// `None` if the file does not exist.
     fn current_socket_id(&self) -> Option<FileId> {
         let file = std::fs::metadata(self.channel().endpoint().path()).ok()?;
         Some((file.dev(), file.ino()))
     }
 
-    /// Waits until the current connection is closed or replaced.
+    /// Waits until the current connection to the driver is closed or replaced.
     pub(crate) async fn wait_until_disconnected(&self) {
         let mut replaced = self.channel.subscribe();
         let channel = self.channel();
@@ -181,12 +186,13 @@ impl DriverClient {
         }
     }
 
-    /// Replaces the connection whenever it does not respond while a new connection does. This
-    /// happens when the socket's path leads to another process by now.
+    /// Replaces a dead connection to the driver. The connection counts as dead if the driver does
+    /// not respond over it, but does respond over a new connection. This happens if the old driver
+    /// process hangs, and a new process listens at the same path.
     ///
-    /// Running calls are aborted only if the socket is a new file. Otherwise the old connection may
-    /// merely have reached its limit of streams. HTTP/2 pings would be simpler, but drivers in Go
-    /// close a connection that sends pings.
+    /// Running calls are aborted only if the socket file was replaced. Otherwise the old connection
+    /// may merely have reached its limit of streams. HTTP/2 pings would be simpler, but drivers in
+    /// Go close a connection that sends pings.
     pub(crate) async fn keep_connected(&self) -> Infallible {
         let get_plugin_info = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
@@ -218,8 +224,8 @@ impl DriverClient {
         }
     }
 
-    /// Runs a gRPC call with this client's timeout, and records the result for the outage
-    /// detection. Every error is a [`ReconcileError::Driver`].
+    /// Runs a gRPC call with this client's timeout, and records the result, from which outages of
+    /// the storage backend are detected. Every error is a [`ReconcileError::Driver`].
     pub(crate) async fn call<T>(
         &self,
         grpc_call: impl Future<Output = Result<Response<T>, Status>>,
@@ -286,7 +292,7 @@ impl DriverClient {
         self.get_capacity(parameters_for_driver(class.parameters.iter().flatten()), segment).await
     }
 
-    /// Calls GetCapacity with exactly these parameters for a topology segment.
+    /// Calls GetCapacity for a topology segment, and passes `parameters` to the driver unfiltered.
     pub(crate) async fn get_capacity(
         &self,
         parameters: HashMap<String, String>,
@@ -313,8 +319,8 @@ impl DriverClient {
 
     /// Queries the driver's name, capabilities and node.
     ///
-    /// Fails while Probe says that the driver is not ready. With `--gate-on-readiness`, Probe is
-    /// not called here, because each operation then checks the readiness itself.
+    /// Without `--gate-on-readiness`, this function also calls Probe, and fails if the driver is
+    /// not ready. With that flag, each operation checks the readiness itself.
     pub(crate) async fn describe_driver(
         &self,
         config: &ResolvedConfig,
@@ -424,8 +430,9 @@ impl DriverClient {
     }
 }
 
-/// Records a failed call for the outage detection, and returns the call's error. After a timeout,
-/// the message also quotes the object's earlier error if that error is more informative.
+/// Records a failed driver call for the detection of storage outages, and returns the call's error.
+/// If the call has timed out, the message also quotes an earlier error for the same object that
+/// says more about the cause.
 fn record_failed_call(code: Code, message: String, has_response: bool) -> ReconcileError {
     let error = ReconcileError::Driver(code, message.clone());
     match call_tracking::record_call_failure(&error, has_response) {

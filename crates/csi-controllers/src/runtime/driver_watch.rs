@@ -2,15 +2,15 @@
 //!
 //! A background task moves between three states:
 //!
-//! - **Absent**: the driver has not described itself, so controllers do not start and Leases are
-//!   not held. The task retries with a backoff until the driver is present.
+//! - **Absent**: the driver has not reported its name and capabilities, so controllers do not start
+//!   and Leases are not held. The task retries with a backoff until the driver is present.
 //! - **Present**: the driver's [`DriverInfo`] is published. When the connection is lost, or when
 //!   the driver becomes ready again, the task starts to reconnect.
 //! - **Reconnecting**: the task queries the driver again, and the old [`DriverInfo`] stays
 //!   published. If the driver does not respond within [`RESTART_GRACE_PERIOD`], it becomes absent.
 //!
-//! Each time that the driver becomes present, the task signals a recovery, which ends the backoffs
-//! in all work queues.
+//! Each time that the driver becomes present, the task signals a *recovery*, which ends the
+//! backoffs in all work queues.
 //!
 //! Readiness is tracked separately. With `--gate-on-readiness`, a present driver that is not ready
 //! gets no new work; see [`DriverWatch::check_ready`].
@@ -30,12 +30,14 @@ use crate::config::resolved::ResolvedConfig;
 use crate::runtime::driver_client::DriverClient;
 use crate::volumes::driver_info::DriverInfo;
 
-/// How long the driver can be unreachable before it counts as absent. If the driver returns within
-/// this time, the controllers keep their Leases.
+/// How long the driver can be unreachable before the controllers release their Leases. This time
+/// allows for a restart of the driver.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The reason that is reported for paused controllers until the driver's first response or error.
+/// The explanation that users see for paused controllers while the driver has not yet responded to
+/// any call.
 const NO_RESPONSE_MESSAGE: &str = "no response yet to Probe or to another first call";
-/// The delay between the loss of the connection and the next query of the driver.
+/// The delay after the connection to the driver is lost, before the driver's name and capabilities
+/// are queried again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// A handle to the driver's current capabilities and readiness, with methods that wait for changes.
@@ -57,8 +59,8 @@ pub(crate) struct DriverWatch {
 }
 
 impl DriverWatch {
-    /// Creates the watch, and returns it together with the future that keeps it up to date. The
-    /// caller has to poll that future.
+    /// Creates the [`DriverWatch`], and the future that keeps it informed about the driver's
+    /// capabilities and readiness. The caller has to poll that future.
     pub(crate) fn start<'a>(
         driver_client: &'a DriverClient,
         config: &'a ResolvedConfig,
@@ -110,7 +112,7 @@ impl DriverWatch {
     }
 
     /// Waits until the driver is reachable and `accept` returns true for it, and returns the
-    /// driver's description.
+    /// driver's name and capabilities.
     pub(crate) async fn wait_for_matching_driver(
         &self,
         accept: impl Fn(&DriverInfo) -> bool,
@@ -136,8 +138,8 @@ impl DriverWatch {
         wait_for_change(&mut self.recoveries).await;
     }
 
-    /// Waits until the storage faults or `--gate-on-readiness` change, or until the readiness
-    /// changes while that flag is set.
+    /// Waits until one of these changes: the broken storage parts that Probe reports, the setting
+    /// `--gate-on-readiness`, or, while that setting is on, the driver's readiness.
     pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
             () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
@@ -145,8 +147,8 @@ impl DriverWatch {
         }
     }
 
-    /// Fails if the driver must get no new work, because it is not ready and `--gate-on-readiness`
-    /// is set.
+    /// Checks that the controllers may make new driver calls. Fails if `--gate-on-readiness` is set
+    /// and the driver is not ready.
     pub(crate) fn check_ready(&self) -> Result<(), ReconcileError> {
         match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
             Some(reason) if *self.gate_on_readiness.borrow() => {
@@ -172,8 +174,10 @@ impl DriverWatch {
         Some(self.driver.borrow().as_ref()?.local_node()?.name.clone())
     }
 
-    /// Waits until a change makes the driver ready while `--gate-on-readiness` is set. If the flag
-    /// is turned off instead, this signals a recovery, which ends the backoffs, and keeps waiting.
+    /// Waits until the driver becomes ready while `--gate-on-readiness` is on.
+    ///
+    /// If a configuration reload turns that setting off, this function notifies `recovery_sender`,
+    /// so that the work queues retry immediately. It then continues to wait.
     async fn wait_until_ready_again(&mut self, recovery_sender: &watch::Sender<()>) {
         loop {
             wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness)

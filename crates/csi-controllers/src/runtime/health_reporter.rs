@@ -1,5 +1,8 @@
 //! Reports outages, paused controllers and unsupported APIs in the metrics, the log and an Event.
 //!
+//! An *outage* means that the calls of one CSI method keep failing for several objects. A *pause*
+//! means that the controllers wait for a driver that is not ready.
+//!
 //! The reporter only observes, and never affects the work of the controllers. Three loops share the
 //! current [`HealthReport`]: one updates the outages and the pause, one updates the warnings about
 //! APIs, and one writes the report as an Event for `csi-identity status`.
@@ -32,12 +35,13 @@ use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::outdated_apis;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the controllers must be paused before the pause is reported. A shorter pause is part of
-/// a normal start.
+/// How long the controllers must have waited for a ready driver before this pause is reported as a
+/// problem. A shorter pause is part of a normal start.
 const MIN_REPORTED_PAUSE: SignedDuration = SignedDuration::from_secs(10);
-/// How often the reporter checks whether CRDs were installed or upgraded.
+/// How often the controllers check whether CRDs were installed or upgraded.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// How long the shutdown waits for the write that withdraws the report.
+/// How long the process waits at shutdown for the request that clears the Event about its
+/// controllers' problems.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the problems of the controllers in this process, and publishes them.
@@ -50,7 +54,8 @@ pub(crate) struct HealthReporter<'a> {
 }
 
 impl HealthReporter<'_> {
-    /// Runs `controllers` and reports their health. When they have stopped, withdraws the report.
+    /// Runs the future `controllers`, and meanwhile reports their problems in the metrics, the log
+    /// and an Event. Clears the problems in the Event when the future has finished.
     pub(crate) async fn run_during(&self, controllers: impl Future<Output = ()>) {
         let (sender, reports) = watch::channel(HealthReport::default());
         tokio::select! {
@@ -64,8 +69,8 @@ impl HealthReporter<'_> {
         }
     }
 
-    /// Updates the outages and the pause in the report every second, and logs when a problem begins
-    /// or ends.
+    /// Checks every second whether driver calls keep failing, and whether the controllers are
+    /// paused. Stores the result in `reports`, and logs when a problem begins or ends.
     async fn keep_updating_report(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
         let mut paused_since = None;
         loop {
@@ -101,10 +106,11 @@ impl HealthReporter<'_> {
         }
     }
 
-    /// Periodically warns about each feature whose API version in the cluster is too old.
+    /// Periodically checks whether the cluster has the API versions that features such as snapshots
+    /// need, and warns about each API that is too old.
     ///
-    /// A process that manages one node only logs the warnings, and only once, because thousands of
-    /// nodes would otherwise repeat them.
+    /// A process that manages the volumes of one node checks only once, and writes no Event for
+    /// these warnings. Otherwise thousands of nodes would repeat them.
     async fn keep_checking_api_versions(
         &self,
         reports: &watch::Sender<HealthReport>,
@@ -128,7 +134,8 @@ impl HealthReporter<'_> {
         }
     }
 
-    /// Returns the current outages of all CSI methods, and updates their metrics.
+    /// Returns an [`Outage`] for each CSI method whose calls keep failing, and updates the outage
+    /// metrics.
     fn collect_outages(&self, now: Timestamp) -> Vec<Outage> {
         let mut outages = Vec::new();
         let history = self.metrics.call_tracker.history();
@@ -146,8 +153,8 @@ impl HealthReporter<'_> {
         outages
     }
 
-    /// Builds the report of a pause. Returns `None` if the annotation on the CSINode already shows
-    /// why the driver on this node is not ready.
+    /// Builds the report that the controllers are paused because the driver is not ready. Returns
+    /// `None` if this process already publishes that fact on its CSINode (`--publish-identity`).
     fn describe_pause(&self, reason: &str, since: Timestamp) -> Option<Pause> {
         let is_published = self.config.deployment == DeploymentMode::PerNode
             && self.config.identity_options.borrow().publish_identity;
@@ -164,8 +171,8 @@ impl HealthReporter<'_> {
         })
     }
 
-    /// Writes the report as an Event whenever a problem begins or ends, and repeats the write as a
-    /// heartbeat while a problem lasts.
+    /// Writes the controllers' problems to an Event whenever a problem begins or ends. While a
+    /// problem lasts, refreshes the Event periodically, to show that this process still runs.
     async fn keep_publishing_report(
         &self,
         mut reports: watch::Receiver<HealthReport>,
@@ -199,8 +206,8 @@ impl HealthReporter<'_> {
         }
     }
 
-    /// Creates or updates the health Event of this process. An empty report creates no Event, and
-    /// nothing is written while the driver's name is unknown.
+    /// Creates or updates the Event in which this process reports the problems of its controllers.
+    /// An empty report creates no Event, and nothing is written while the driver's name is unknown.
     async fn write_event(&self, report: &HealthReport) -> kube::Result<()> {
         let Some(driver) = self.driver_client.driver_name() else { return Ok(()) };
         let instance_name = self.instance_name();
@@ -254,8 +261,8 @@ impl HealthReporter<'_> {
         self.config.controllers.iter().map(|controller| controller.name())
     }
 
-    /// Returns the name of this process in the report: the node's name for local volumes, and
-    /// otherwise the replica's name.
+    /// Returns the name under which this process reports its problems: the node's name for local
+    /// volumes, and otherwise the replica's name.
     fn instance_name(&self) -> String {
         let node_name = self.config.node_name.clone().or_else(|| self.driver_watch.node_name());
         match (self.config.deployment, node_name) {
@@ -265,8 +272,8 @@ impl HealthReporter<'_> {
     }
 }
 
-/// Returns one name for each problem in a report: the CSI method of each outage, and `pause` for a
-/// pause.
+/// Returns one name for each problem in a health report: the name of each CSI method that keeps
+/// failing, and the text `pause` if the controllers are paused.
 fn problem_names(report: &HealthReport) -> impl Iterator<Item = &str> {
     let methods = report.outages.iter().map(|outage| outage.method.as_str());
     methods.chain(report.pause.iter().map(|_| "pause"))

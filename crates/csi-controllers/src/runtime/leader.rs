@@ -36,7 +36,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const POD_NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
-/// This replica's part in the election for one Lease.
+/// Acquires, renews and releases one Lease for this replica.
 pub(crate) struct LeaseCandidate<'a> {
     leases: Api<Lease>,
     /// The name of the Lease. The name is empty before the first call of [`Self::acquire`].
@@ -44,8 +44,8 @@ pub(crate) struct LeaseCandidate<'a> {
     config: &'a ResolvedConfig,
     driver_watch: &'a DriverWatch,
     election: ElectionState,
-    /// The time of the last successful renewal. The time is taken before the write request, because
-    /// the response may arrive late.
+    /// The time of the last successful renewal of the Lease. The time is taken before the write
+    /// request, because the response may arrive late.
     last_renewal: Instant,
     /// The holder of the Lease when the Lease was last read.
     holder: Option<String>,
@@ -58,7 +58,8 @@ pub(crate) fn unique_holder_identity(config: &ResolvedConfig) -> String {
 }
 
 impl<'a> LeaseCandidate<'a> {
-    /// Creates a candidate with this holder identity, and selects the namespace of its Lease.
+    /// Creates a candidate for leader election with this holder identity, and selects the namespace
+    /// of its Lease.
     pub(crate) fn new(
         client: Client,
         identity: &str,
@@ -94,8 +95,8 @@ impl<'a> LeaseCandidate<'a> {
 
     /// Waits until this replica holds the Lease with this name.
     ///
-    /// Calls `set_stuck` with the error while requests for the Lease have been failing for
-    /// [`STUCK_AFTER`]. Calls `set_stuck` with `None` when the requests work again or another
+    /// If the requests for the Lease have been failing for [`STUCK_AFTER`], calls `set_stuck` with
+    /// the error. Calls `set_stuck` with `None` when the requests work again, or when another
     /// replica leads.
     pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) {
         let lease = sanitize_name(lease);
@@ -148,8 +149,9 @@ impl<'a> LeaseCandidate<'a> {
     /// Renews the Lease periodically, and returns when this replica can no longer be sure that it
     /// holds the Lease.
     ///
-    /// Notifies `handover_wanted` while the local driver is not ready and a replica with a ready
-    /// driver is waiting, or may be waiting.
+    /// Notifies `handover_wanted` when this replica should release the Lease. That is the case if
+    /// its driver is not ready, and either another replica has requested the Lease or the driver
+    /// has not been ready for a long time.
     pub(crate) async fn keep_renewing(&mut self, handover_wanted: &Notify) {
         let deadline = self.config.leader_election_renew_deadline;
         let default_interval = RENEW_INTERVAL.min(deadline / 3);
@@ -180,8 +182,8 @@ impl<'a> LeaseCandidate<'a> {
         }
     }
 
-    /// Makes this replica wait for one lease duration before it takes a free Lease, because its
-    /// controller was stuck.
+    /// Makes this replica wait for one lease duration before it next takes a free Lease. This gives
+    /// other replicas a chance after this replica's controller could not use the API server.
     pub(crate) fn let_others_lead_first(&mut self) {
         self.election.let_others_lead_first();
     }
@@ -218,7 +220,8 @@ impl<'a> LeaseCandidate<'a> {
         Ok(())
     }
 
-    /// Reads the Lease, decides what to do, and writes the Lease if the decision requires that.
+    /// Reads the Lease, and then acquires it, renews it or requests it from the leader, if the
+    /// election rules allow that. Returns the action that was taken.
     async fn read_and_update_lease(&mut self) -> Result<LeaseAction, ReconcileError> {
         let mut lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());

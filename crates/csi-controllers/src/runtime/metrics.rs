@@ -59,7 +59,8 @@ pub(crate) struct WatchGauges<'a> {
     failing_seconds: HashMap<String, u64>,
 }
 
-/// The success count, failure count and duration of one kind of operation, with `N` labels.
+/// The metrics of one kind of operation, such as provisioning: the success count, the failure count
+/// and the duration. Each metric has `N` labels.
 #[derive(Clone)]
 pub(crate) struct OperationMetrics<const N: usize> {
     succeeded: Family<MetricLabels<N>, Counter>,
@@ -141,7 +142,8 @@ impl ControllerMetrics {
         self.leader.get_or_create(&[("name", lease.to_owned())]).set(is_leader.into());
     }
 
-    /// Sets the gauges for the outage and the last success of one CSI method.
+    /// Sets the gauges of one CSI method: how long its calls have been failing, for how many
+    /// objects, and when a call last succeeded. `outage` is `None` if the method works.
     pub(crate) fn set_outage(
         &self,
         method: &str,
@@ -164,12 +166,13 @@ impl ControllerMetrics {
         self.queue_lengths.get_or_create(&[("queue", queue.to_owned())]).clone()
     }
 
-    /// Creates the gauges for the failing watches of these controllers.
+    /// Creates the gauges that show how long each watch of the given controllers has been failing.
     pub(crate) fn watch_gauges<'a>(&'a self, controllers: &'a [Controller]) -> WatchGauges<'a> {
         WatchGauges { family: &self.watches, controllers, failing_seconds: HashMap::new() }
     }
 
-    /// Sets whether an object waits for a retry. Only waiting objects have a time series.
+    /// Sets the gauge `csi_controller_waiting` of an object to 1 if the object waits for a retry.
+    /// Otherwise removes the object's time series.
     pub(crate) fn set_waiting(
         &self,
         controller: &'static str,
@@ -190,8 +193,9 @@ impl ControllerMetrics {
 }
 
 impl WatchGauges<'_> {
-    /// Updates the gauges from the resource name and current failure of each watch. If several
-    /// watches have the same resource, the longest failure counts.
+    /// Sets the gauges that show how long each watch has been failing. Each item of `watches` is
+    /// the name of a resource, and the failure of its watch or `None`. If several watches have the
+    /// same resource, the longest failure counts.
     pub(crate) fn set<'a>(
         &mut self,
         watches: impl Iterator<Item = (&'a str, Option<WatchFailure>)>,
@@ -207,7 +211,8 @@ impl WatchGauges<'_> {
         }
     }
 
-    /// Returns the labels and the value for each combination of controller and resource.
+    /// Returns one item for each combination of controller and watched resource: the metric labels,
+    /// and the number of seconds for which the watch has been failing.
     fn labelled_values(&self) -> impl Iterator<Item = (MetricLabels<2>, u64)> {
         self.controllers.iter().flat_map(|controller| {
             self.failing_seconds.iter().map(|(resource, seconds)| {
@@ -230,8 +235,8 @@ impl<const N: usize> OperationMetrics<N>
 where
     MetricLabels<N>: prometheus_client::encoding::EncodeLabelSet,
 {
-    /// Registers the three metrics of an operation. `past_participle`, such as `deleted`, completes
-    /// their help texts.
+    /// Registers the success count, failure count and duration metrics of an operation.
+    /// `past_participle` is the verb for their help texts, such as `deleted`.
     fn new(registry: &mut Registry, name: &str, past_participle: &str) -> Self {
         let seconds =
             Family::<_, Histogram>::new_with_constructor(|| Histogram::new(DURATION_BUCKETS));

@@ -18,11 +18,13 @@ use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
 use crate::volumes::driver_info::DriverInfo;
 
-/// The time between the first two counts. The interval doubles after each count, because the number
-/// changes quickly while the driver is rolled out, and seldom afterwards.
+/// The time after which the nodes are counted for the second time. The interval doubles after each
+/// count, because the number of nodes with the driver changes quickly during the driver's rollout,
+/// and seldom afterwards.
 const FIRST_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
-/// The time that each node adds to the shortest interval between two counts.
+/// A lower limit for the time between two counts of the nodes, per node. For example, with 100
+/// nodes, each node counts at most every 200 s.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(2);
 /// The assumed number of nodes if they cannot be counted, for example without the RBAC permission.
 const FALLBACK_NODE_COUNT: u32 = 3;
@@ -32,8 +34,8 @@ const FALLBACK_NODE_COUNT: u32 = 3;
 pub(crate) struct NodeCount(watch::Receiver<u32>);
 
 impl NodeCount {
-    /// Creates the count, and returns it together with the future that keeps it up to date. The
-    /// caller has to poll that future.
+    /// Creates the [`NodeCount`], and the future that periodically counts the nodes that run the
+    /// driver. The caller has to poll that future.
     pub(crate) fn start(
         client: Client,
         driver: Arc<DriverInfo>,
@@ -61,7 +63,7 @@ impl NodeCount {
     }
 
     /// Returns `interval` multiplied by the number of nodes. If each node acts once in that time,
-    /// the whole cluster acts once per `interval`. Waits for the first count.
+    /// the whole cluster acts once per `interval`. Waits until the nodes have been counted once.
     pub(crate) async fn interval_for_all_nodes(&self, interval: Duration) -> Duration {
         let mut receiver = self.0.clone();
         let nodes =
@@ -69,7 +71,7 @@ impl NodeCount {
         interval * nodes
     }
 
-    /// Returns a random duration up to the [interval for all nodes](Self::interval_for_all_nodes).
+    /// Returns a random duration between zero and `interval` multiplied by the number of nodes.
     pub(crate) async fn random_delay(&self, interval: Duration) -> Duration {
         self.interval_for_all_nodes(interval).await.mul_f64(fastrand::f64())
     }

@@ -1,5 +1,5 @@
-//! Caches the objects that need work as the watch has reported them, so that the first attempt
-//! needs no read from the API server.
+//! Caches the objects that a controller has to reconcile, as the watch has reported them. The first
+//! attempt to reconcile an object then needs no read from the API server.
 //!
 //! An entry has one of three states:
 //!
@@ -13,8 +13,9 @@
 //! An object that needs no work has no entry.
 //!
 //! A watch can lag behind the API server, and an outdated version must never repeat a driver call
-//! that creates or destroys something. Controllers therefore mark objects as finalized or bypassed,
-//! and the cache never returns a marked object.
+//! that creates or destroys something. The cache therefore never returns an object after a
+//! controller has passed that object to [`ObjectCache::mark_finalized`] or
+//! [`ObjectCache::always_read_from_api`].
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -28,51 +29,63 @@ use serde::de::DeserializeOwned;
 
 use crate::api::object_id::{ObjectId, ObjectKey};
 
-/// The size limit of the compression dictionary. The limit is small, because each compression reads
-/// the whole dictionary.
+/// The size limit of the LZ4 dictionary with which cached objects are compressed. The limit is
+/// small, because each compression reads the whole dictionary.
 const MAX_DICTIONARY_BYTES: usize = 2048;
 
-/// The latest version of each object that needs work, as reported by a watch.
+/// A cache with the latest version of each object that a controller still has to reconcile, as
+/// reported by a watch.
 #[derive(Default)]
 pub(crate) struct ObjectCache<K> {
     /// The cached objects by `namespace/name`.
     entries: HashMap<Box<str>, CacheEntry>,
-    /// The compression dictionary, which is the JSON of the first entry. This works well, because
-    /// the objects of a burst differ in little more than their names.
+    /// The LZ4 dictionary with which all cached objects are compressed. It is the JSON of the
+    /// object that was added when the cache was last empty. This compresses well, because objects
+    /// that are created together are nearly identical.
     dictionary: Vec<u8>,
-    /// Whether the watch has finished its list, so that each object that needs work has an entry.
+    /// Whether the watch has listed all existing objects. If so, an object that is missing from the
+    /// cache does not have to be reconciled.
     is_complete: bool,
-    /// The deleted objects whose cleanup is done. During a new list, the value is false until the
-    /// list shows that the object still exists.
+    /// The objects that are being deleted, and for which the controller has finished its cleanup,
+    /// such as a detach. The cache never returns these objects.
+    ///
+    /// The value says whether the object is known to exist. When the watch lists all objects again,
+    /// the value is `false` until the object appears in that list.
     finalized: HashMap<ObjectId, bool>,
-    /// The UIDs of the objects that each attempt has to read from the API server. During a new
-    /// list, the value is false until the list shows that the object still exists.
+    /// The UIDs of the objects that the cache never returns, so that the controller always reads
+    /// them from the API server.
+    ///
+    /// The value says whether the object is known to exist. When the watch lists all objects again,
+    /// the value is `false` until the object appears in that list.
     bypassed: HashMap<Box<str>, bool>,
     kind: PhantomData<K>,
 }
 
 struct CacheEntry {
-    /// The latest resourceVersion that the watch or a write has shown.
+    /// The object's latest resourceVersion, from the watch or from the controller's own write.
     version: Option<u64>,
     state: CacheEntryState,
 }
 
 enum CacheEntryState {
-    /// The object waits for its first attempt. It is stored as compressed JSON, because thousands
-    /// of objects can wait.
+    /// The controller has not begun to reconcile this version of the object. It is stored as
+    /// compressed JSON, because thousands of objects can wait.
     Waiting(Box<[u8]>),
-    /// An attempt has begun, so the current object has to be read from the API server.
+    /// The controller has taken the object from the cache to reconcile it. A retry has to read the
+    /// object from the API server.
     Taken,
-    /// The work is finished, but the watch has not reported the controller's last write yet.
+    /// The controller has finished reconciling the object, but the watch has not reported the
+    /// controller's last write yet.
     Done,
 }
 
-/// What the cache knows about an object at the start of an attempt.
+/// What the object cache knows about an object when a controller begins to reconcile it.
 pub(crate) enum CacheLookup<K> {
     NeedsNothing,
-    /// The object needs work, and this is its latest version from the watch.
+    /// The object has to be reconciled, and this is its latest version from the watch.
     NeedsWork(Box<K>),
-    /// The cache has no usable version, so the caller has to read the object from the API server.
+    /// The cache has no version of the object that is safe to use, so the caller has to read the
+    /// object from the API server.
     Unknown,
 }
 
@@ -106,8 +119,8 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         true
     }
 
-    /// Takes the cached version of an object for an attempt. Each version is returned only once, so
-    /// that a retry reads the object from the API server.
+    /// Takes the cached version of an object that the controller is about to reconcile. Each
+    /// version is returned only once, so that a retry reads the object from the API server.
     pub(crate) fn take(&mut self, key: &ObjectKey) -> CacheLookup<K> {
         let Some(entry) = self.entries.get_mut(&*key.to_string()) else {
             return if self.is_complete { CacheLookup::NeedsNothing } else { CacheLookup::Unknown };
@@ -127,16 +140,17 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         CacheLookup::NeedsWork(Box::new(object))
     }
 
-    /// Makes all later attempts read the object from the API server, until the watch shows that the
-    /// object needs no more work.
+    /// Stops the cache from returning this object, so that the controller always reads the object
+    /// from the API server. This lasts until the watch shows that the object is deleted or fully
+    /// reconciled.
     ///
-    /// The mark survives a new list, because the pages of a list can be as outdated as a watch.
+    /// It also lasts when the watch lists all objects again, because a list can be outdated too.
     pub(crate) fn always_read_from_api(&mut self, id: &ObjectId) {
         self.bypassed.insert(id.uid.as_deref().unwrap_or_default().into(), true);
     }
 
-    /// Records that an object needs no more work. `object` is the result of the controller's last
-    /// write or read.
+    /// Records that the controller has finished reconciling an object. `object` is the result of
+    /// the controller's last write or read.
     pub(crate) fn mark_done(&mut self, object: &K) {
         let key = ObjectKey::from_object(object).to_string();
         let Some(entry) = self.entries.get_mut(&*key) else { return };
@@ -152,8 +166,9 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         }
     }
 
-    /// Records that the cleanup of a deleted object is done. The cache never returns this object
-    /// again, because an outdated version would repeat a destructive driver call.
+    /// Records that the controller has finished its cleanup, such as a detach, for an object that
+    /// is being deleted. The cache never returns this object again, because an outdated version
+    /// would repeat a destructive driver call.
     pub(crate) fn mark_finalized(&mut self, object: &K) {
         self.finalized.insert(ObjectId::from_object(object), true);
     }
@@ -162,8 +177,9 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         self.finalized.contains_key(&ObjectId::from_object(object))
     }
 
-    /// Stores a version that the watch has reported, or removes the entry if the object needs no
-    /// work. Returns `false` if the version is older than the controller's last write.
+    /// Stores a version of an object that the watch has reported, or removes the object from the
+    /// cache if `needs_work` is false. Returns `false`, and stores nothing, if the version is older
+    /// than the controller's last write.
     fn store_version(&mut self, object: &K, needs_work: bool) -> bool {
         let id = ObjectId::from_object(object);
         let new_version = version(object);
@@ -193,7 +209,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     }
 
     /// Compresses the JSON of an object. If the cache is empty, this JSON becomes the new
-    /// dictionary.
+    /// compression dictionary.
     fn compress(&mut self, json: &[u8]) -> Box<[u8]> {
         if self.entries.is_empty() {
             self.dictionary = json[..json.len().min(MAX_DICTIONARY_BYTES)].to_vec();
@@ -207,8 +223,8 @@ fn uid(object: &impl Resource) -> &str {
 }
 
 /// Returns the resourceVersion of an object as a number, which Kubernetes increases with each
-/// change. If a server uses other resourceVersions, nothing is cached and each attempt reads the
-/// object.
+/// change. Returns `None` if the resourceVersion is missing or not a number. The object is then not
+/// cached, and is always read from the API server.
 fn version(object: &impl Resource) -> Option<u64> {
     object.meta().resource_version.as_ref()?.parse().ok()
 }
@@ -246,8 +262,9 @@ mod tests {
         }
     }
 
-    /// An outdated VolumeAttachment would detach its volume again. Version 1 is the deletion, and
-    /// version 2 has the error of a first attempt.
+    /// Checks that the cache does not return a VolumeAttachment after its detach, because the
+    /// controller would then detach the volume again. At resourceVersion 1 the object is being
+    /// deleted, and at resourceVersion 2 it has the error of a failed detach.
     #[test]
     fn an_outdated_version_of_a_finalized_object_is_never_returned() {
         let mut cache = ObjectCache::default();
@@ -269,8 +286,10 @@ mod tests {
         assert!(cache.entries.is_empty() && cache.finalized.is_empty());
     }
 
-    /// An outdated PVC would create its volume again. Version 2 has a new label, and version 3 is
-    /// bound. The CreateVolume call can begin at any point of a new list.
+    /// Checks that the cache does not return an object after `always_read_from_api`, whichever
+    /// watch event that call follows. An outdated PVC would make the provisioner create its volume
+    /// again. The object stands for a PVC that gets a label at resourceVersion 2, and is bound at
+    /// resourceVersion 3.
     #[test]
     fn an_outdated_version_of_a_bypassed_object_is_never_returned() {
         let events = [
@@ -311,8 +330,9 @@ mod tests {
         }
     }
 
-    /// Version 1 is the new object, versions 2 and 3 are the controller's writes, and version 4 is
-    /// the deletion.
+    /// Checks that the controller's own writes never hide a later deletion of the object. The
+    /// object is created at resourceVersion 1, the controller writes resourceVersions 2 and 3, and
+    /// the deletion begins at resourceVersion 4.
     #[test]
     fn a_later_deletion_needs_work_regardless_of_when_our_own_write_returns() {
         for returns_after in 1..=4 {

@@ -10,13 +10,15 @@ use crate::volumes::driver_info::DriverInfo;
 
 /// An API resource that one feature of the controllers needs.
 struct RequiredApi {
-    /// The name of the feature in the warning.
+    /// The name of the feature that needs the API, such as `snapshots`, for the warning that the
+    /// API is too old.
     feature: &'static str,
     group: &'static str,
     plural: &'static str,
     /// The API versions that the controllers can use.
     supported_versions: &'static [&'static str],
-    /// The API versions that only earlier upstream sidecars use.
+    /// The old API versions that the controllers cannot use, although earlier releases of the
+    /// upstream sidecars can.
     older_versions: &'static [&'static str],
 }
 
@@ -49,8 +51,9 @@ const CAPACITIES: RequiredApi = RequiredApi {
     older_versions: &["v1beta1", "v1alpha1"],
 };
 
-/// Returns a warning for each feature that is enabled and that the driver supports, but whose API
-/// version in the cluster is too old.
+/// Returns a warning for each feature, such as snapshots, that cannot work because the cluster
+/// serves its API only in an old version. Features that are disabled, or that the driver lacks, get
+/// no warning.
 ///
 /// # Errors
 ///

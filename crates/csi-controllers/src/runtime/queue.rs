@@ -43,11 +43,12 @@ use crate::runtime::shared_watches::SharedWatches;
 pub(crate) trait Reconciler: Send + Sync + 'static {
     /// The name of the work queue in metrics and logs.
     const QUEUE_NAME: &str;
-    /// Whether objects with the same name but different UIDs are queued separately. If so, the work
-    /// on a deleted object continues while a new object has its name.
+    /// Whether objects with the same name but different UIDs are queued separately. If so, the
+    /// cleanup after a deleted object continues even if a new object gets the same name.
     const IS_KEYED_BY_UID: bool = false;
 
-    /// Reads the object and performs the steps that the object still needs.
+    /// Reads the object, and makes the driver calls and writes that bring it into its desired
+    /// state.
     ///
     /// The queue calls this after each change, and again after a failure. A change can arrive
     /// during the backoff, so call [`RetryState::begin_step`] before everything that must not be
@@ -62,8 +63,8 @@ pub(crate) trait Reconciler: Send + Sync + 'static {
         retry_state: &mut RetryState,
     ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 
-    /// Tells the user why `reconcile` has failed, usually with an event. `step` is the last step
-    /// that was begun, or empty if there is none.
+    /// Tells the user why `reconcile` has failed, usually with an event. `step` names the operation
+    /// that has failed, such as `expand`. It is empty if no operation had begun.
     fn report_failure(
         &self,
         id: &ObjectId,
@@ -80,7 +81,7 @@ struct WorkQueueState {
     name: &'static str,
     metrics: ControllerMetrics,
     schedule: Mutex<QueueSchedule>,
-    /// Wakes the loop that starts attempts, after the schedule has changed.
+    /// Notified after each change of the queue, to wake the loop that hands objects to workers.
     changed: Notify,
 }
 
@@ -103,13 +104,13 @@ impl WorkQueue {
         queue
     }
 
-    /// Queues an object that has changed, for an immediate attempt.
+    /// Queues an object that has changed, so that it is reconciled as soon as a worker is free.
     pub(crate) fn add(&self, id: ObjectId) {
         self.update_schedule(|schedule| schedule.add(id, Instant::now()));
     }
 
-    /// Queues an object if its latest version needs work. Otherwise removes the object from the
-    /// queue, which avoids a needless attempt.
+    /// Queues an object to be reconciled if `needs_work` is true. Otherwise removes the object from
+    /// the queue.
     pub(crate) fn add_or_cancel(&self, id: ObjectId, needs_work: bool) {
         if needs_work {
             self.add(id);
@@ -119,7 +120,8 @@ impl WorkQueue {
         }
     }
 
-    /// Queues or cancels an object from a watch, like [`Self::add_or_cancel`].
+    /// Queues an object that a watch has reported if `needs_work` is true. Otherwise removes the
+    /// object from the queue.
     ///
     /// If a user has edited the object's labels or annotations, the current backoff is skipped.
     /// Operators use such an edit to request a retry.
@@ -135,7 +137,8 @@ impl WorkQueue {
         }
     }
 
-    /// Makes an object due immediately, if the object is in the queue.
+    /// Moves the next attempt to reconcile a queued object forward to now. Does nothing if the
+    /// object is not in the queue.
     pub(crate) fn wake(&self, id: &ObjectId) {
         self.update_schedule(|schedule| schedule.wake(id, Instant::now()));
     }
@@ -145,8 +148,8 @@ impl WorkQueue {
         self.update_schedule(|schedule| schedule.end_backoff(id, Instant::now()));
     }
 
-    /// Wakes a queued PV whenever one of its VolumeAttachments is deleted. Use this only for a
-    /// queue of PVs.
+    /// Adds a watch listener so that a queued PV is reconciled immediately when one of its
+    /// VolumeAttachments is deleted. Use this only for a queue of PVs.
     pub(crate) fn wake_pvs_on_detach(&self, watches: &mut SharedWatches) {
         let queue = self.clone();
         watches.attachment_listeners.push(Box::new(move |event| match event {
@@ -165,13 +168,14 @@ impl WorkQueue {
         self.update_schedule(|schedule| schedule.wake_all(Instant::now()));
     }
 
-    /// Modifies the schedule, and wakes the loop that starts attempts.
+    /// Applies `change` to the queue's schedule, and wakes the loop that hands objects to workers.
     fn update_schedule(&self, change: impl FnOnce(&mut QueueSchedule)) {
         change(&mut self.0.schedule.lock());
         self.0.changed.notify_one();
     }
 
-    /// Starts an attempt whenever an object is due and a worker is free.
+    /// Runs the work queue forever: whenever an object is due and a worker is free, starts to
+    /// reconcile that object.
     async fn run<W: Reconciler>(
         self,
         context: ControllerContext,
@@ -281,7 +285,7 @@ impl WorkQueue {
 /// subtracts the length again.
 struct QueueLengthGauge {
     gauge: Gauge,
-    /// The amount that this queue has currently added to the gauge.
+    /// The queue length that was last added to the gauge, which several queues can share.
     reported_length: i64,
 }
 

@@ -30,20 +30,21 @@ use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::ownership::ObjectOwner;
 
-/// How long the PVC watch waits at most for the first lists of StorageClasses and PVs. These lists
-/// may be long or forbidden.
+/// The longest time by which the start of the PVC watch is delayed, so that the StorageClasses and
+/// PVs can be listed first. The limit is needed because these lists may be slow or forbidden.
 const MAX_PVC_WATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// The time that each node adds to the resync period of local volumes. All nodes together therefore
-/// resync at most once in this time.
+/// With local volumes, each node reads all watched objects again periodically. That period is at
+/// least this time multiplied by the number of nodes, so that the load on the API server does not
+/// grow with the cluster.
 const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
 
 /// The watch listeners and background tasks of the controllers that run together.
 pub(crate) struct SharedWatches {
-    /// The listeners for all PVCs in the cluster.
+    /// The callbacks that get the watch events of all PVCs in the cluster.
     pub(crate) pvc_listeners: WatchListeners<PersistentVolumeClaim>,
-    /// The listeners for PVs. With local volumes, they get only this driver's PVs on this node, and
-    /// otherwise all PVs in the cluster.
+    /// The callbacks that get the watch events of PVs. With local volumes, they get only this
+    /// driver's PVs on this node, and otherwise all PVs in the cluster.
     pub(crate) pv_listeners: WatchListeners<PersistentVolume>,
     pub(crate) storage_class_listeners: WatchListeners<StorageClass>,
     pub(crate) attachment_listeners: WatchListeners<VolumeAttachment>,
@@ -58,7 +59,7 @@ pub(crate) struct SharedWatches {
     node_count: Option<NodeCount>,
 }
 
-/// The listeners of one watch, which get each event in the order of this list.
+/// The callbacks of one watch, which get each event in the order of this list.
 pub(crate) type WatchListeners<K> = Vec<WatchListener<K>>;
 
 impl SharedWatches {
@@ -92,8 +93,9 @@ impl SharedWatches {
         self.spawn(watch.run(self.session.clone(), listener));
     }
 
-    /// Returns an index of the PVs that are attached to a node. The index is updated before any
-    /// listener that is added after this call gets the same event.
+    /// Returns an index of the PVs that are attached to a node. A VolumeAttachment listener that is
+    /// added after this call can rely on the index: each watch event updates the index before it
+    /// reaches that listener.
     pub(crate) fn attached_pvs(&mut self) -> AttachedPvs {
         let attached = self.attached.get_or_insert_with(|| {
             let attached = AttachedPvs::default();
@@ -182,7 +184,8 @@ impl SharedWatches {
         pending().await
     }
 
-    /// Adds a task that makes this node's resync period grow with the number of nodes.
+    /// Adds a task that makes this node read all watched objects again less often, the more nodes
+    /// the cluster has.
     fn spread_resyncs(&mut self) {
         let Some(node_count) = self.node_count.clone() else { return };
         let session = self.session.clone();
@@ -197,8 +200,8 @@ impl SharedWatches {
         });
     }
 
-    /// Adds one watch that passes its events to all `listeners`, unless there are none. Changes of
-    /// objects that `is_wanted` rejects are skipped.
+    /// Adds one watch that passes its events to all `listeners`. Does nothing if `listeners` is
+    /// empty. The events of objects for which `is_wanted` returns `false` are skipped.
     fn start_shared_watch<K: ApiObject<DynamicType = ()>>(
         &mut self,
         initial_sync: InitialSync,
@@ -221,8 +224,8 @@ impl SharedWatches {
     }
 }
 
-/// Returns a future that completes when the watch of these listeners has finished its first list.
-/// The future completes immediately if there are no listeners.
+/// Returns a future that completes when the watch that serves `listeners` has listed all existing
+/// objects for the first time. The future completes immediately if there are no listeners.
 fn wait_for_first_list<K>(listeners: &mut WatchListeners<K>) -> impl Future<Output = ()> + use<K> {
     let (sender, mut done) = mpsc::channel(1);
     if !listeners.is_empty() {

@@ -1,8 +1,8 @@
 //! Decides when a controller is stuck, and reports that in the health check and the metrics.
 //!
-//! A controller is stuck if an essential watch, its connection check or its Lease requests have
-//! failed for [`STUCK_AFTER`]. A missing RBAC permission is such a failure, but a missing CRD is
-//! not.
+//! A controller is *stuck* if one of these has failed for [`STUCK_AFTER`]: a watch that the
+//! controller cannot work without, the test of the watches' connection, or the requests for its
+//! Lease. A missing RBAC permission counts as a failure, but a missing CRD does not.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,21 +19,22 @@ use crate::api::client::ApiServer;
 use crate::api::watch::WatchSession;
 use crate::runtime::metrics::ControllerMetrics;
 
-/// How long a controller must be unable to use the API server to count as stuck. The restart of an
-/// API server takes less time.
+/// How long a controller must be unable to use the API server to count as stuck. A normal restart
+/// of an API server is shorter, and so does not count.
 pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
-/// How long new watches must run without a failure before they count as working.
+/// How long restarted watches must run without a failure before their controller no longer counts
+/// as stuck.
 const WATCHES_WORK_AFTER: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Records which controllers are stuck, and reports them in the health check and the metrics.
-/// Clones share the state.
+/// Records which controllers are stuck, which means unable to use the API server, and reports them
+/// in the health check and the metrics. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct StuckDetector {
     monitor: Monitor,
     metrics: ControllerMetrics,
     server: Arc<ApiServer>,
-    /// The reason why each stuck controller is stuck, by the controller's name.
+    /// The error of each controller that cannot use the API server, by the controller's name.
     reasons: Arc<Mutex<BTreeMap<&'static str, String>>>,
 }
 
@@ -46,7 +47,8 @@ impl StuckDetector {
         Self { monitor, metrics, server, reasons: Arc::default() }
     }
 
-    /// Marks these controllers as stuck for this reason, or as working if `reason` is `None`.
+    /// Reports in the health check and the metrics that the given controllers are stuck for
+    /// `reason`. If `reason` is `None`, reports that they work.
     pub(crate) fn set_stuck_reason(&self, controllers: &[Controller], reason: Option<&str>) {
         let mut reasons = self.reasons.lock();
         for controller in controllers.iter().map(|controller| controller.name()) {
@@ -72,8 +74,9 @@ impl StuckDetector {
         self.monitor.set_controller_problem(check_fails.then(|| lines.join("\n")));
     }
 
-    /// Checks the watches of these controllers every second, and updates their metrics and stuck
-    /// state. Notifies `is_stuck` while the controllers are stuck.
+    /// Checks the watches of the given controllers every second, and updates their metrics. If a
+    /// watch that the controllers need has been failing for [`STUCK_AFTER`], reports the
+    /// controllers as stuck and notifies `is_stuck`.
     pub(crate) async fn monitor_watches(
         &self,
         controllers: &[Controller],

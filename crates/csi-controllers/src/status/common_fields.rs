@@ -8,8 +8,8 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
-/// How long an operation or a step of a rolling update may take before it is reported as a problem,
-/// as long as it has no error.
+/// How long an operation such as provisioning, or a step of a rolling update, may take without an
+/// error before `status` reports it as a problem.
 pub(super) const NORMAL_WAIT_SECONDS: i64 = 60;
 
 /// Returns whether `time` is at most a minute before or after `now`. A time in the future counts
@@ -24,7 +24,7 @@ pub(super) fn seconds_between(start: Timestamp, end: Timestamp) -> i64 {
     end.as_second() - start.as_second()
 }
 
-/// A Kubernetes object of which only the fields that `status` needs are parsed.
+/// A Kubernetes object with only the fields that `csi-identity status` needs.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct PartialObject<Spec: Default, Status: Default> {
@@ -33,8 +33,8 @@ pub(super) struct PartialObject<Spec: Default, Status: Default> {
     pub(super) status: Status,
 }
 
-/// The fields of an object's `metadata` that `status` needs. This type also parses a reference to
-/// an object, which has a name, a namespace and a UID too.
+/// The fields of an object's `metadata` that `csi-identity status` needs. This type also parses a
+/// reference to an object, which has a name, a namespace and a UID too.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct PartialMetadata {
@@ -83,8 +83,9 @@ pub(super) struct FieldManager {
     pub(super) fields_v1: ManagedFields,
 }
 
-/// The fields of a PVC that one client has written. Only the fields whose change starts an
-/// operation are parsed: the annotations, the requested size and the VolumeAttributesClass.
+/// The `fieldsV1` of an entry in a PVC's `managedFields`, which says which fields one client has
+/// written. Only three fields are parsed, because changing them starts an operation: the
+/// annotations, the requested size and the VolumeAttributesClass.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ManagedFields {

@@ -1,5 +1,8 @@
 //! Finds out what a pod that uses volumes waits for, from the pod's status and events.
 //!
+//! A *wait* is an entry of the status report for an operation that has not finished. A *stuck* wait
+//! is reported as a problem.
+//!
 //! Each pod gets a [`PodStage`]. A new pod goes from `Unscheduled` to `Mounting` when it gets a
 //! node, and to `Mounted` when the kubelet starts its sandbox or a container. After a reboot of the
 //! node, the pod is `Mounting` again. A deleted pod is `Stopping` until its containers have
@@ -13,19 +16,22 @@ use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
 use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
-/// The reasons of a pod's events about one of its volumes, in the order in which they occur.
+/// The values of `reason` in a pod's Events about attaching or mounting a volume, in the order in
+/// which the Events can occur.
 const VOLUME_EVENT_REASONS: [&str; 4] =
     ["FailedAttachVolume", "SuccessfulAttachVolume", "FailedMount", "FailedMapVolume"];
-/// The reasons of the events that the kubelet emits only after it has mounted all volumes of a pod.
+/// The values of `reason` in the Events that the kubelet emits only after it has mounted all
+/// volumes of a pod.
 const AFTER_MOUNT_EVENT_REASONS: [&str; 2] = ["FailedCreatePodSandBox", "Pulling"];
-/// The number of driver errors from which a mount is stuck at once. The kubelet retries within a
-/// second, so one or two errors have not delayed the pod.
+/// How many times the driver must fail a mount before `status` reports the mount as stuck without
+/// waiting for a minute. The kubelet retries within a second, so one or two errors have not delayed
+/// the pod.
 const MIN_REPEATED_ERRORS: u32 = 3;
 /// The part of the scheduler's message which says that a node lacks the driver. The scheduler
-/// checks this only on nodes that fit the pod otherwise.
+/// reports this only for nodes that pass its other checks for the pod.
 const DRIVER_NOT_INSTALLED_MESSAGE: &str = "CSI driver is not installed";
 /// The part of the scheduler's message which says that a node has reached its volume limit. The
-/// scheduler checks this only on nodes that fit the pod otherwise.
+/// scheduler reports this only for nodes that pass its other checks for the pod.
 const VOLUME_LIMIT_MESSAGE: &str = "exceed max volume count";
 
 /// A pod that uses at least one PVC or inline CSI volume.
@@ -35,7 +41,8 @@ pub(super) struct ConsumerPod {
     pub(super) uid: String,
     pub(super) node: Option<String>,
     pub(super) stage: PodStage,
-    /// The time since which the pod waits in its current stage.
+    /// The time since which the pod has been waiting to be scheduled, or for its volumes to be
+    /// mounted or unmounted.
     pub(super) since: Option<Timestamp>,
     /// The time at which a running pod lost its sandbox, for example in a reboot of its node.
     /// Events from before that time are out of date.
@@ -59,7 +66,8 @@ pub(super) enum PodStage {
     Unmounting,
 }
 
-/// The stage of a pod, and the time since which the pod waits in that stage.
+/// How far a pod is in mounting or unmounting its volumes, and since when the pod has been waiting
+/// at that point.
 struct StageWithTime {
     stage: PodStage,
     since: Option<Timestamp>,
@@ -182,7 +190,8 @@ impl PartialConsumerPod {
         })
     }
 
-    /// Returns the pod's stage, or `None` if the pod no longer needs its volumes.
+    /// Returns how far the pod is in mounting or unmounting its volumes, and since when. Returns
+    /// `None` if the pod no longer needs its volumes.
     fn stage(&self) -> Option<StageWithTime> {
         let Self { metadata, spec, status } = self;
         let phase = status.phase.as_str();
@@ -280,7 +289,8 @@ impl ConsumerPod {
         matches!(self.stage, PodStage::Unscheduled(_) | PodStage::Mounting)
     }
 
-    /// Returns the reasons of the pod events that [`Self::volume_wait`] needs.
+    /// Returns the values of `reason` in the pod Events that show whether a volume was attached or
+    /// mounted.
     pub(super) fn event_reasons() -> Vec<&'static str> {
         [&VOLUME_EVENT_REASONS[..], &AFTER_MOUNT_EVENT_REASONS].concat()
     }
@@ -299,7 +309,8 @@ impl ConsumerPod {
         self.stage == PodStage::Mounting && !current_events.any(shows_attachment)
     }
 
-    /// Returns a wait if the scheduler refuses the pod because of the driver of one of its PVCs.
+    /// Returns an entry for the status report if the pod cannot be scheduled because nodes lack the
+    /// PVC's driver, or have reached their volume limit.
     pub(super) fn scheduling_wait(&self, pvc: &str, driver: &str) -> Option<ObservedWait> {
         let PodStage::Unscheduled(message) = &self.stage else { return None };
         let stuck_after = judge_scheduler_message(message, driver)?;
@@ -307,7 +318,8 @@ impl ConsumerPod {
         Some(wait.with_reason(stuck_after, message))
     }
 
-    /// Returns the wait of this pod for a volume that is still attached to another node.
+    /// Returns the status report's entry for this pod's volume, which cannot be attached because it
+    /// is still attached to another node, `node`.
     ///
     /// `other_pod` is the pod that uses the volume on `node`, if there is such a pod.
     pub(super) fn wait_for_other_node(
@@ -328,8 +340,9 @@ impl ConsumerPod {
         wait.with_reason(StuckAfter::OneMinute, &reason)
     }
 
-    /// Returns a wait if the pod waits on its node for a volume to be attached, mounted or
-    /// unmounted. `display_name` is the name of the PVC or inline volume, which the user knows.
+    /// Returns an entry for the status report if the pod waits for a volume to be attached, mounted
+    /// or unmounted. `display_name` is the name that the user knows: the name of the PVC or of the
+    /// inline volume.
     ///
     /// A pod does not say which volume it waits for, and a slow start has many causes. So only a
     /// warning event about the volume counts. A call that hangs causes an event after two minutes,
@@ -379,8 +392,8 @@ impl ConsumerPod {
         Some(wait)
     }
 
-    /// Returns the pod's latest event about a volume, if that event is a warning that still
-    /// applies.
+    /// Returns the pod's latest event about a volume, if that event is a warning. Returns `None` if
+    /// the pod has restarted or has mounted its volumes since that warning.
     fn current_volume_warning<'a>(
         &self,
         volume: &DriverVolume,
@@ -405,15 +418,17 @@ impl ConsumerPod {
         Some(latest)
     }
 
-    /// Creates a wait of this pod for the PVC or inline volume with the given name.
+    /// Creates an entry for the status report which says that this pod waits for an operation on
+    /// the named PVC or inline volume.
     fn new_wait(&self, driver: &str, operation: Operation, name: &str) -> ObservedWait {
         ObservedWait::new(driver, operation, name.to_owned(), &self.uid)
             .for_pod(&self.name, self.node.as_deref())
     }
 }
 
-/// Returns when an unscheduled pod counts as stuck, given the scheduler's message. Returns `None`
-/// if the message mentions neither a missing driver nor a node's volume limit.
+/// Decides from the scheduler's message whether an unscheduled pod is reported as stuck after a
+/// minute, or never. Returns `None` if the message mentions neither a missing driver nor a node's
+/// volume limit.
 pub(super) fn judge_scheduler_message(message: &str, driver: &str) -> Option<StuckAfter> {
     if message.contains(&format!(" {driver} {DRIVER_NOT_INSTALLED_MESSAGE}")) {
         // The nodes that have the driver may only lack CPU or memory.

@@ -1,9 +1,10 @@
 //! Finds out whether the process that published a driver's identity still runs, and whether its pod
 //! is being replaced.
 //!
-//! This process, the publisher, writes the identity annotation on the CSINode. The publisher sends
-//! no heartbeat, so that an idle node causes no writes. The annotation is therefore checked against
-//! the status that the kubelet reports for the publisher's pod.
+//! The *identity* is the driver's version, capabilities and health. The *publisher* is the process
+//! that writes the identity to an annotation on the CSINode. The publisher sends no heartbeat, so
+//! that a node without changes causes no writes. The annotation is therefore checked against the
+//! status that the kubelet reports for the publisher's pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,22 +20,24 @@ use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata
 /// faster for more pods.
 const MAX_SINGLE_POD_REQUESTS: usize = 200;
 const CONCURRENT_REQUESTS: usize = 4;
-/// How much later than its real start a container's start may be recorded. The container runtime
-/// records the time when the process already runs.
+/// How many seconds a container's `startedAt` may be later than the real start of its process. The
+/// container runtime records that time when the process already runs.
 const START_TIME_TOLERANCE_SECONDS: i64 = 2;
 
-/// The state of the process that wrote a driver's identity annotation on a CSINode.
+/// Whether the process that has published a driver's state on a CSINode still runs.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum PublisherState {
-    /// The process runs, and its container is ready.
+    /// The process that has published the driver's state runs, and its container is ready.
     Running,
-    /// The process runs, but its container fails the readiness probe.
+    /// The process that has published the driver's state runs, but its container fails the
+    /// readiness probe.
     Unready,
-    /// The process has terminated, but its pod still exists. The string has the details.
+    /// The process that has published the driver's state has terminated, but its pod still exists.
+    /// The string has the details.
     Terminated(String),
-    /// The pod of the process no longer exists.
+    /// The pod that has published the driver's state no longer exists.
     PodDeleted,
-    /// The pod of the process cannot be checked. The string says why.
+    /// The pod that has published the driver's state cannot be checked. The string says why.
     Unknown(&'static str),
 }
 
@@ -47,7 +50,7 @@ pub(super) enum RecentPodChange {
     Replaced,
 }
 
-/// The state of the driver pods that identity annotations or Leases refer to, by namespace. A
+/// The state of the driver pods that are named in CSINode annotations or in Leases, by namespace. A
 /// namespace is missing if RBAC forbids listing its pods.
 pub(super) struct DriverPods(BTreeMap<String, NamespacePods>);
 
@@ -55,16 +58,17 @@ pub(super) struct DriverPods(BTreeMap<String, NamespacePods>);
 pub(super) struct PodQuery<'a> {
     /// The pod's name, as `namespace/name`.
     pub(super) pod: &'a str,
-    /// Whether to read the full pod, even if the table of pods shows the pod as healthy.
+    /// Whether to read the full Pod object, even if the summary that `kubectl get pods` prints
+    /// shows the pod as healthy.
     pub(super) needs_details: bool,
 }
 
 /// The state of the driver pods in one namespace.
 struct NamespacePods {
-    /// The state of each requested pod that exists, by the pod's name.
+    /// The state of each driver pod that was searched for and exists, by the pod's name.
     pods: BTreeMap<String, DriverPodState>,
     /// The names of the pods that the kubelet began to stop in the last minute. The set is filled
-    /// only if a requested pod no longer exists.
+    /// only if one of the driver pods that were searched for no longer exists.
     recently_stopped: BTreeSet<String>,
     /// The name prefix and the node of each pod in the namespace that is at most a minute old.
     recently_created: BTreeSet<PodSlot>,
@@ -80,21 +84,23 @@ struct PodSlot {
 
 /// The result of reading one pod of a driver.
 enum DriverPodState {
-    /// The table of pods shows that all containers are ready and have never restarted, so the full
-    /// pod was not read.
+    /// The summary that `kubectl get pods` prints shows that all containers are ready and have
+    /// never restarted, so the full Pod object was not read.
     Healthy,
     /// The pod exists, but cannot be parsed.
     Unparsable,
-    /// The full pod was read.
+    /// The full Pod object was read, and these are the details that matter.
     Details {
-        /// The statuses of the containers that may have written the identity annotation.
+        /// The statuses of the containers that may have published the driver's state on the
+        /// CSINode.
         containers: Vec<ContainerStatus>,
         created_at: Option<Timestamp>,
         change: Option<RecentPodChange>,
     },
 }
 
-/// The fields of a driver's pod that show which container publishes the identity, and its state.
+/// The fields of a driver's pod that show which container publishes the driver's state on the
+/// CSINode, and whether that container runs.
 type PartialDriverPod = PartialObject<DriverPodSpec, DriverPodStatus>;
 
 #[derive(Default, Deserialize)]
@@ -146,7 +152,7 @@ struct ContainerStateDetails {
 }
 
 impl DriverPods {
-    /// Reads the requested pods, one namespace after the other.
+    /// Reads the driver pods that `queries` names, one namespace after the other.
     pub(super) async fn read(
         reader: &ClusterReader,
         queries: Vec<PodQuery<'_>>,
@@ -167,7 +173,8 @@ impl DriverPods {
         Ok(Self(by_namespace))
     }
 
-    /// Returns the state of the process that published an identity from `pod` at `published_at`.
+    /// Returns whether the process that has published a driver's state on a CSINode still runs.
+    /// `pod` is the pod of that process, and `published_at` is the time of the published state.
     pub(super) fn publisher_state(
         &self,
         pod: Option<&str>,
@@ -203,8 +210,8 @@ impl DriverPods {
 
     /// Returns whether a pod was started or replaced in the last minute.
     ///
-    /// `node` is the pod's node, on which a replacement of a deleted pod is searched.
-    /// `published_at` is the time at which a pod with this name published an identity.
+    /// If the pod no longer exists, its replacement is searched for on `node`. `published_at` is
+    /// the time at which a pod with this name published the driver's state on the CSINode.
     pub(super) fn recent_change(
         &self,
         pod: &str,
@@ -242,12 +249,13 @@ impl PodSlot {
 }
 
 impl PartialDriverPod {
-    /// Converts the pod into a [`DriverPodState`] with the containers that may publish the
-    /// identity.
+    /// Converts the pod into a [`DriverPodState`], and keeps only the containers that may publish
+    /// the driver's state on the CSINode.
     ///
-    /// These are the containers with the flag `--publish-identity`. Without that flag, they are the
-    /// containers that register the driver, where a configuration file can turn publishing on. If
-    /// the pod has neither, the driver turns publishing on in its code, and all containers count.
+    /// These are the containers with the flag `--publish-identity`. If no container has that flag,
+    /// the containers that register the driver with the kubelet are kept. If there are none either,
+    /// all containers are kept. A configuration file or the driver's code can turn publishing on
+    /// without the flag.
     fn into_state(self, now: Timestamp) -> DriverPodState {
         let change = self.recent_change(now);
         let mut publishers = self.spec.containers_with_flag("--publish-identity");
@@ -326,10 +334,12 @@ impl ContainerStatus {
     }
 }
 
-/// Reads the requested pods of one namespace. Returns `None` if RBAC forbids listing them.
+/// Reads the state of the named driver pods in one namespace. Returns `None` if RBAC forbids
+/// listing them.
 ///
-/// This function first reads the table of all pods in the namespace. It then reads the full pod
-/// only where the table does not prove that the pod is healthy, or where details were requested.
+/// This function first reads the table that `kubectl get pods` prints. It then reads a full Pod
+/// object only if the table does not prove that the pod is healthy, or if the pod's value in
+/// `needs_details_by_name` is true.
 async fn read_namespace(
     reader: &ClusterReader,
     namespace: &str,

@@ -31,7 +31,7 @@ pub(super) struct DriverWorkload {
     pub(super) metadata: PartialMetadata,
     /// The label selector that matches the workload's pods, such as `app=csi,role=node`.
     pub(super) selector: String,
-    /// The `spec` of the workload's pod template.
+    /// The `spec` of the pod template of the DaemonSet, Deployment or StatefulSet.
     pod_spec: Value,
     pub(super) counts: PodCounts,
     /// The message of a Deployment's `ReplicaFailure` condition, which says why the Deployment
@@ -48,7 +48,8 @@ pub(super) struct PodCounts {
     pub(super) updated: u64,
 }
 
-/// The workloads that may belong to a CSI driver. The cluster's other workloads are not kept.
+/// The DaemonSets, Deployments and StatefulSets that may belong to a CSI driver. The cluster's
+/// other workloads are not kept.
 pub(super) struct CandidateWorkloads {
     /// The DaemonSets that mount a plugin directory of the kubelet.
     node_plugins: Vec<DriverWorkload>,
@@ -60,7 +61,9 @@ pub(super) struct CandidateWorkloads {
 /// The DaemonSets, Deployments and StatefulSets that belong to one driver.
 pub(super) struct DriverInstallation<'a> {
     pub(super) workloads: Vec<&'a DriverWorkload>,
-    /// Whether only an administrator can have created these workloads.
+    /// Whether these workloads are in a namespace where the driver is known to be installed. Only
+    /// an administrator can create workloads there, whereas any user could imitate the driver
+    /// elsewhere.
     is_trusted: bool,
 }
 
@@ -104,7 +107,8 @@ impl CandidateWorkloads {
         Ok(Self { node_plugins, controllers: BTreeMap::new() })
     }
 
-    /// Returns the workloads that belong to `driver`, which is one of `all_drivers`.
+    /// Returns the DaemonSets, Deployments and StatefulSets that belong to `driver`, which is one
+    /// of `all_drivers`.
     ///
     /// `known_namespaces` are the namespaces in which the driver is already known to be installed.
     pub(super) async fn find_installation(
@@ -179,10 +183,12 @@ impl DriverInstallation<'_> {
         Ok(None)
     }
 
-    /// Returns the reference of the `csi-identity` image in a workload whose pods are all ready.
+    /// Returns the `csi-identity` container image that the driver's pods run, if any. Only a
+    /// workload whose pods are all ready is considered.
     ///
-    /// The user may start that image in a privileged pod. So the image is returned only if an
-    /// administrator has created the workload.
+    /// `csi-identity status` suggests this image for a privileged debug pod. For safety, the result
+    /// is therefore `None` unless the driver's namespace is known, because any user could have
+    /// created the workload otherwise.
     pub(super) fn csi_identity_image(&self) -> Option<String> {
         if !self.is_trusted {
             return None;
@@ -255,8 +261,9 @@ pub(super) async fn node_plugin_namespaces(
 
 /// Returns the node plugin DaemonSets that belong to `driver`.
 ///
-/// These are the DaemonSets that mention the driver's name. If no DaemonSet does, a DaemonSet that
-/// mentions no driver can belong to the driver, by the rules in this module's overview.
+/// These are the DaemonSets whose pod template contains the driver's name. If there are none, a
+/// DaemonSet that names no driver counts if it has the same Helm release as the CSIDriver. Without
+/// Helm, that DaemonSet counts if `driver` is the only driver without a DaemonSet.
 fn node_plugins_of<'a>(
     node_plugins: &'a [DriverWorkload],
     driver: &str,

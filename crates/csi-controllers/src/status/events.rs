@@ -13,8 +13,8 @@ use crate::api::event_cause::{self, FailureCause};
 /// has no "or", so it cannot list the wanted reasons instead.
 const NON_ROUTINE_EVENTS_SELECTOR: &str = "reason!=Scheduled,reason!=Pulled,reason!=Created,\
     reason!=Started,reason!=Killing,reason!=WaitForFirstConsumer,reason!=ProvisioningSucceeded";
-/// The field selector for the warning events of pods, without the frequent warnings that are not
-/// about mounts.
+/// The field selector for the warning events of pods. It excludes frequent warnings that have
+/// nothing to do with mounts.
 const POD_WARNINGS_SELECTOR: &str = "involvedObject.kind=Pod,type=Warning,reason!=BackOff,\
     reason!=Unhealthy,reason!=FailedScheduling";
 
@@ -34,28 +34,31 @@ pub(super) struct AggregatedEvent {
     /// The name of the volume that the events are about. The name is removed from `message`, so
     /// that the same error has the same message for all volumes.
     pub(super) volume: Option<String>,
-    /// The most informative message of the events. The latest message wins a tie.
+    /// The message that says most about the cause, among the merged events. If several messages say
+    /// equally much, this is the latest.
     pub(super) message: String,
-    /// The cause from the event's annotation. Only the warnings of our controllers have that
-    /// annotation, and older releases do not write it.
+    /// The cause of the failure, from the Event annotation `csi-identity/cause`. Only the warnings
+    /// of our controllers have that annotation, and older releases do not write it.
     pub(super) cause: Option<FailureCause>,
     pub(super) is_warning: bool,
-    /// The total number of times that the events occurred.
+    /// The sum of the `count` fields of the Events that were merged into this summary.
     pub(super) count: u32,
-    /// The time of the earliest of the events.
+    /// The time of the earliest Event that was merged into this summary.
     pub(super) first_time: Option<Timestamp>,
-    /// The time of the latest of the events.
+    /// The time of the latest Event that was merged into this summary.
     pub(super) last_time: Option<Timestamp>,
     /// The time at which the event with the text in `message` last occurred.
     pub(super) message_time: Option<Timestamp>,
 }
 
-/// How much an event says about the cause of a wait. The least informative rank comes first.
+/// How much an Event says about why an operation has not finished. The variants are ordered from
+/// the least to the most informative.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EventRank {
-    /// Kubernetes only repeats that it waits for the driver.
+    /// The Event only says that Kubernetes waits for the driver, as `ExternalProvisioning` does.
     Generic,
-    /// A controller has begun a call, or the driver is still busy with an earlier call (ABORTED).
+    /// The Event says that a controller has begun a driver call, or that the driver is still busy
+    /// with an earlier call (ABORTED).
     Busy,
     /// A call to the driver has timed out.
     Timeout,
@@ -64,11 +67,13 @@ pub(super) enum EventRank {
 }
 
 impl AggregatedEvent {
-    /// Returns a sort key by which the event that best explains a wait is the greatest.
+    /// Returns a sort key for the events of an object. The greatest key belongs to the event that
+    /// best explains why an operation has not finished.
     ///
-    /// The rank decides first, and then the time. So a call that began after the last ABORTED wins,
-    /// because that call still runs. Within the same second the warning wins, because the call that
-    /// began in that second is the aborted call.
+    /// The key compares the [`EventRank`] first, then the time, and then prefers a warning. The
+    /// start of a call and the error ABORTED have the same rank. So a call that started after an
+    /// ABORTED wins, because it still runs. Within one second, ABORTED wins, because it is the
+    /// result of that call.
     pub(super) fn relevance(&self) -> (EventRank, Option<Timestamp>, bool) {
         let is_aborted =
             ["code = Aborted", "ABORTED"].iter().any(|code| self.message.contains(code));
@@ -87,7 +92,8 @@ impl AggregatedEvent {
         (rank, self.message_time, self.is_warning)
     }
 
-    /// Adds another event with the same reason and volume, and keeps the more relevant message.
+    /// Merges another event with the same reason and volume into this summary, and keeps the
+    /// message that says more about the cause.
     fn merge(&mut self, other: Self) {
         let count = self.count.saturating_add(other.count);
         let first_time = [self.first_time, other.first_time].into_iter().flatten().min();
@@ -125,8 +131,9 @@ impl PartialEvent {
 }
 
 impl EventsByUid {
-    /// Lists the events of the cluster, and keeps an event if `reasons_by_uid` has the event's
-    /// reason for the event's object. Makes no request if `reasons_by_uid` is empty.
+    /// Lists the events of the cluster, and keeps only the wanted events. `reasons_by_uid` maps the
+    /// UID of each object of interest to the wanted values of the event's `reason`. Makes no
+    /// request if that map is empty.
     pub(super) async fn read(
         reader: &ClusterReader,
         reasons_by_uid: &BTreeMap<&str, Vec<&str>>,

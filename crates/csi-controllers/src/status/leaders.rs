@@ -20,7 +20,8 @@ use crate::api::well_known_names::sanitize_name;
 /// How long after its expiry a Lease still counts as held. The holder writes the renewal time by
 /// its own clock, which may differ from the API server's clock.
 const CLOCK_SKEW_SECONDS: i64 = 30;
-/// The annotation of a Lease in which the holder writes its identity while its driver is not ready.
+/// The Lease annotation that marks a leader whose driver is not ready. The value is the leader's
+/// `holderIdentity`.
 const NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
 /// The annotation of a Lease that names a replica which has a ready driver and waits for the Lease.
 const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
@@ -42,11 +43,11 @@ pub struct Leader {
     /// Whether the holder reports that its driver is not ready. A holder reports this only if it
     /// runs with `--gate-on-readiness`.
     pub not_ready: bool,
-    /// Whether the Lease has no holder, and no handover is in progress. A handover may take a
-    /// minute.
+    /// Whether the controller has no leader, and no replica is about to take over. A normal change
+    /// of the leader may take a minute, and does not count.
     pub abandoned: bool,
-    /// Whether a rolling update explains why the leader's driver is not ready, so that this is not
-    /// a problem. That is the case if the leader's pod started or stopped in the last minute.
+    /// Whether the leader's driver is not ready only because of a rolling update, which is not a
+    /// problem. This is assumed if the leader's pod started or stopped in the last minute.
     pub updating: bool,
 }
 
@@ -127,8 +128,9 @@ impl ClusterLeases {
         self.leases.iter().filter(|lease| lease.metadata.name == name).collect()
     }
 
-    /// Returns the Lease that a controller really uses, if several namespaces have a Lease with its
-    /// name. Leases that are ignored because of their namespace are reported as unchecked.
+    /// Returns the Lease that a driver's controller uses. Several namespaces can have a Lease with
+    /// that name, so a Lease in the driver's `namespaces` or in `kube-system` is preferred. The
+    /// report gets a note for each Lease that is ignored because of its namespace.
     fn choose_lease(
         &self,
         reader: &ClusterReader,

@@ -9,8 +9,9 @@ use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// The annotation of a Node in which the kubelet stores each driver's node ID, as a JSON map.
 const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
-/// The largest number of zones that a cluster is assumed to have. Up to this number of nodes, a
-/// label with a different value on each node may be a zone label, with one node in each zone.
+/// The largest number of zones that a cluster is assumed to have. If a label has a different value
+/// on each node, and more values than this, it cannot be a zone label, and so identifies single
+/// nodes.
 const MAX_ZONES: usize = 6;
 
 /// The health and the labels of the cluster's Nodes. The default value stands for a cluster whose
@@ -29,9 +30,10 @@ pub(super) struct NodeTopology {
 struct NodeLabelUsage {
     /// Maps each value of the label to whether a node with that value is ready.
     has_ready_node: BTreeMap<String, bool>,
-    /// Whether two nodes have the same value.
+    /// Whether at least two nodes have the same value for this label.
     is_shared: bool,
-    /// Whether some node has its own name, host name or CSI node ID as the value.
+    /// Whether, on at least one node, the value of this label is that node's name, host name or CSI
+    /// node ID.
     has_node_name: bool,
 }
 
@@ -42,7 +44,7 @@ pub(super) struct UnmetNodeAffinity {
     /// Whether the PV needs one particular node. Otherwise the PV needs any node of a zone, a rack
     /// or a similar group, where an autoscaler may add a node.
     pub(super) needs_specific_node: bool,
-    /// The explanation that the report shows to the user.
+    /// The explanation for the user of why no ready node satisfies the PV's node affinity.
     pub(super) reason: String,
 }
 
@@ -109,7 +111,8 @@ impl NodeTopology {
     }
 
     /// Returns why no ready node satisfies a PV's node affinity, or `None` if a ready node may
-    /// satisfy it. If the affinity has several terms, the term that is easiest to satisfy is used.
+    /// satisfy it. If several terms are all unmet, the result describes the term that is most
+    /// likely to be met later.
     pub(super) fn unmet_affinity(&self, affinity: &PvNodeAffinity) -> Option<UnmetNodeAffinity> {
         let mut unmet_terms = Vec::new();
         for term in &affinity.required.node_selector_terms {
@@ -142,7 +145,7 @@ impl NodeTopology {
     }
 
     /// Returns why no ready node satisfies a term of a node affinity, or `None` if a ready node may
-    /// satisfy the term. A term needs all of its requirements.
+    /// satisfy the term. A node has to meet all requirements of the term.
     fn unmet_term(&self, term: &NodeSelectorTerm) -> Option<UnmetNodeAffinity> {
         term.match_expressions
             .iter()
@@ -198,8 +201,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds a topology from pairs of a node's name and the node's value for the label `place`.
-    /// All nodes are ready, except a node that is called `down`.
+    /// Builds a [`NodeTopology`] for a test. Each pair is the name of a node, and the value of that
+    /// node's label `place`. All nodes are ready, except a node with the name `down`.
     fn topology_with_nodes(nodes: &[(&str, &str)]) -> NodeTopology {
         let mut topology = NodeTopology { was_listed: true, ..NodeTopology::default() };
         for (name, label_value) in nodes {

@@ -1,8 +1,9 @@
 //! Derives the state of each driver on each node from the CSINode, the Node and the driver's pod.
 //!
-//! The CSINode lists the registered drivers, and has an identity annotation for each driver that
-//! publishes its state. A killed driver cannot update its annotation. So a driver is
-//! [`NodeState::Ready`] only if the Node and the driver's pod confirm the annotation.
+//! The CSINode lists the registered drivers, and has an annotation for each driver that publishes
+//! its *identity*: its version, capabilities and health. A killed driver cannot update its
+//! annotation. So a driver is [`NodeState::Ready`] only if the Node and the driver's pod confirm
+//! the annotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +29,8 @@ pub struct Node {
     pub state: NodeState,
     /// The reason why the state is not [`NodeState::Ready`]. It is empty for a ready driver.
     pub reason: String,
-    /// Whether the state is a normal step of a rolling update that has not lasted too long. Such a
-    /// state is not a problem.
+    /// Whether the driver on this node is not ready only because of a rolling update, which is not
+    /// a problem. Each step of the update may take a minute.
     pub updating: bool,
     /// The version, capabilities and readiness that the driver has published on the CSINode. It is
     /// `None` if the driver has published nothing, or if the data is known to be out of date.
@@ -45,11 +46,13 @@ pub enum NodeState {
     NotReady,
     /// The kubelet has not accepted the driver's registration.
     NotRegistered,
-    /// The published state is out of date, because the process that published it has terminated.
+    /// The state that the driver has published on the CSINode is out of date, because the process
+    /// that published it has terminated.
     Stale,
     /// The Node is not ready, or was deleted.
     NodeDown,
-    /// The driver publishes no identity, or nothing confirms that the driver still runs.
+    /// The driver does not publish its state on the CSINode (`--publish-identity`), or nothing
+    /// confirms that the driver still runs.
     Unknown,
     /// The driver is registered and ready, and both its container and its node are running.
     Ready,
@@ -59,7 +62,8 @@ pub enum NodeState {
 pub(super) struct DriverNodes {
     /// The nodes on which each driver is registered or tries to register, by the driver's name.
     pub(super) by_driver: BTreeMap<String, Vec<Node>>,
-    /// The namespaces of the pods that have published each driver's identity, by the driver's name.
+    /// The namespaces of the pods that have published each driver's state on a CSINode, by the
+    /// driver's name.
     pub(super) pod_namespaces: BTreeMap<String, BTreeSet<String>>,
     /// The names of all nodes that have a CSINode.
     node_names: Vec<String>,
@@ -72,7 +76,8 @@ struct CsiNodeEntry {
     is_listed: bool,
     /// Whether the CSINode is at most a minute old.
     is_new: bool,
-    /// The driver's parsed identity annotation or the parse error, if the annotation exists.
+    /// The state that the driver has published in its CSINode annotation, or the error if the
+    /// annotation is invalid. It is `None` if there is no annotation.
     annotation: Option<Result<Identity, String>>,
 }
 
@@ -106,8 +111,9 @@ struct RegisteredDriver {
 }
 
 impl DriverNodes {
-    /// Reads the CSINodes and the drivers' pods, and derives the state of each wanted driver on
-    /// each node. Returns `None` if the CSINodes cannot be listed.
+    /// Reads the CSINodes and the drivers' pods, and derives the state of each driver on each node.
+    /// Drivers for which `is_wanted` returns `false` are skipped. Returns `None` if the CSINodes
+    /// cannot be listed.
     pub(super) async fn read(
         reader: &ClusterReader,
         topology: &NodeTopology,
@@ -180,7 +186,8 @@ impl DriverNodes {
 }
 
 impl PartialCsiNode {
-    /// Returns an entry for each driver that the CSINode lists or has an identity annotation for.
+    /// Returns an entry for each driver that the CSINode lists as registered, or that has published
+    /// its state in an annotation of the CSINode.
     fn entries_by_driver(&self, now: Timestamp) -> BTreeMap<&str, CsiNodeEntry> {
         let mut entries = BTreeMap::<&str, CsiNodeEntry>::new();
         for driver in self.spec.drivers.iter().flatten() {
@@ -202,13 +209,15 @@ impl PartialCsiNode {
 }
 
 impl CsiNodeEntry {
-    /// Returns the identity that the driver has published, if its annotation exists and is valid.
+    /// Returns the version, capabilities and health that the driver has published on the CSINode,
+    /// if its annotation exists and is valid.
     fn identity(&self) -> Option<&Identity> {
         self.annotation.as_ref()?.as_ref().ok()
     }
 
-    /// Returns the query for the pod that has published the identity. The query requests the full
-    /// pod if the CSINode already shows a problem, because a rolling update may explain it.
+    /// Returns the request to read the pod that has published the driver's state on this CSINode.
+    /// If the CSINode shows a problem, the full Pod object is requested, to find out whether a
+    /// rolling update is the cause.
     fn pod_query(&self) -> Option<PodQuery<'_>> {
         let pod = self.identity()?.pod.as_deref()?;
         let best_case = self.judge(NodeHealth::Ready, Some(PublisherState::Running));
@@ -230,8 +239,9 @@ impl CsiNodeEntry {
         }
     }
 
-    /// Derives the driver's state on the node from this entry, from the Node's health, and from the
-    /// state of the process that published the identity.
+    /// Derives the driver's state on the node from the CSINode, from the Node's health, and from
+    /// `publisher`, which says whether the process that wrote the driver's CSINode annotation still
+    /// runs.
     fn judge(&self, health: NodeHealth, publisher: Option<PublisherState>) -> StateWithReason {
         use NodeState::*;
         // A driver can register before the node's network is up, or after the Nodes were listed.
@@ -255,11 +265,11 @@ impl CsiNodeEntry {
         }
     }
 
-    /// Derives the state of a driver that has published a valid identity on a node that is not
-    /// down.
+    /// Derives a driver's state on a node that is not down, from the `identity` that the driver has
+    /// published on the CSINode.
     ///
-    /// A published problem needs no confirmation. But the driver counts as ready only if the Node
-    /// and the pod confirm that the driver still runs.
+    /// If the driver has published a problem, that problem is reported. If it has published that it
+    /// is ready, the Node and the pod must confirm that the driver still runs.
     fn judge_identity(
         &self,
         identity: &Identity,
@@ -312,8 +322,8 @@ impl StateWithReason {
     }
 }
 
-/// Returns whether a published identity shows a real failure, and not only a driver that is still
-/// starting.
+/// Returns whether the state that a driver has published on the CSINode shows a real failure, and
+/// not only a driver that is still starting.
 fn reports_failure(identity: &Identity) -> bool {
     if identity.has_registration_state(RegistrationState::Refused)
         || identity.has_registration_state(RegistrationState::Blocked)

@@ -1,4 +1,5 @@
-//! Reads the outages, pauses and warnings that our controllers report in events of the CSIDriver.
+//! Reads the problems that our controllers report in events of the CSIDriver: driver calls that
+//! keep failing, controllers that are paused, and features that cannot work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use crate::api::health_report::{
     HealthReport, Outage, Pause,
 };
 
-/// The combined health reports of all processes that run controllers for one driver.
+/// The problems that the controllers of one driver report, combined from all their processes.
 #[derive(Default)]
 pub(super) struct DriverHealthReports {
     pub(super) outages: Vec<Outage>,
@@ -29,10 +30,11 @@ struct HealthEvent {
     last_timestamp: LenientTime,
 }
 
-/// Returns the controllers' current health reports by driver, or `None` if events cannot be listed.
+/// Returns the problems that the controllers currently report in Events, by the driver's name, or
+/// `None` if events cannot be listed.
 ///
-/// A killed process cannot withdraw its report. So a report is ignored once it has missed three
-/// heartbeats.
+/// A running process refreshes its Event every 30 s, but a killed process cannot clear its Event.
+/// So an Event is ignored if it was not refreshed for 90 s.
 pub(super) async fn read_health_reports(
     reader: &ClusterReader,
 ) -> Result<Option<BTreeMap<String, DriverHealthReports>>, ReadError> {

@@ -1,4 +1,6 @@
 //! Finds out whether a PVC waits for provisioning, expansion, modification or deletion.
+//!
+//! A *wait* is an entry of the status report for an operation that has not finished.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +22,7 @@ use crate::api::well_known_names::{
 const RESIZER_ANNOTATION: &str = "volume.kubernetes.io/storage-resizer";
 const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 /// The part of the scheduler's message which says that a node has too little storage capacity. The
-/// scheduler checks the capacity only on nodes that fit the pod otherwise.
+/// scheduler reports this only for nodes that pass its other checks for the pod.
 const NO_CAPACITY_MESSAGE: &str = "did not have enough free storage";
 
 pub(super) type StorageClassesByName = BTreeMap<String, PartialStorageClass>;
@@ -116,8 +118,8 @@ impl PartialPvc {
         Some(format!("{namespace}/{}", source.name))
     }
 
-    /// Returns the name and the driver of the PVC's PV, as far as the PVC itself shows them. This
-    /// is the fallback for users who may not list PVs.
+    /// Returns the name and the driver of the PVC's PV, from the PVC and its StorageClass alone.
+    /// This is the fallback for users who may not list PVs.
     pub(super) fn presumed_volume(&self, classes: &StorageClassesByName) -> Option<DriverVolume> {
         if self.spec.volume_name.is_empty() {
             return None;
@@ -126,7 +128,8 @@ impl PartialPvc {
         Some(DriverVolume { driver, name: self.spec.volume_name.clone() })
     }
 
-    /// Returns a wait if the PVC has a known driver and a pending operation.
+    /// Returns an entry for the status report if the PVC waits for an operation, such as
+    /// provisioning or expansion, and its driver is known.
     ///
     /// `pod` is a pod that uses the PVC and is not running.
     pub(super) fn pending_wait(
@@ -151,7 +154,8 @@ impl PartialPvc {
         Some(wait)
     }
 
-    /// Returns a wait if a deleted PVC still exists because it is the source of unfinished clones.
+    /// Returns an entry for the status report if a deleted PVC still exists because it is the
+    /// source of unfinished clones.
     fn deletion_wait(&self, driver: &str) -> Option<ObservedWait> {
         if !self.metadata.finalizers.iter().any(|finalizer| finalizer == CLONE_FINALIZER) {
             return None;
@@ -163,8 +167,9 @@ impl PartialPvc {
         Some(wait.since(deleted_at).with_reason(StuckAfter::OneMinute, &reason))
     }
 
-    /// Returns the wait of a PVC without a PV. The PVC waits for the scheduler until Kubernetes
-    /// requests a volume, and then for the provisioner or a volume populator.
+    /// Returns the status report's entry for a PVC without a PV. Such a PVC first waits for the
+    /// scheduler. After Kubernetes has requested a volume, it waits for the provisioner or a volume
+    /// populator.
     fn unbound_wait(
         &self,
         driver: &str,
@@ -180,7 +185,8 @@ impl PartialPvc {
         self.provisioning_wait(driver)
     }
 
-    /// Returns the wait of a PVC for which Kubernetes has not requested a volume yet.
+    /// Returns the status report's entry for an unbound PVC that Kubernetes has not yet passed to
+    /// the provisioner, usually because the PVC's pod is not scheduled.
     fn scheduling_wait(
         &self,
         driver: &str,
@@ -214,7 +220,8 @@ impl PartialPvc {
         wait.with_reason(StuckAfter::Never, "")
     }
 
-    /// Returns the wait of a PVC for which Kubernetes has requested a volume.
+    /// Returns the status report's entry for an unbound PVC that waits for the provisioner or a
+    /// volume populator.
     fn provisioning_wait(&self, driver: &str) -> ObservedWait {
         // The PVC may be much older than its first pod, so the wait starts when Kubernetes wrote
         // the annotations that request the volume.
@@ -234,7 +241,7 @@ impl PartialPvc {
         self.new_wait(driver, Operation::Provision).since(requested_at)
     }
 
-    /// Returns a wait if the PVC requests more storage than its volume has.
+    /// Returns an entry for the status report if the PVC requests more storage than its volume has.
     fn expansion_wait(&self, driver: &str) -> Option<ObservedWait> {
         let capacity = self.status.capacity.bytes()?;
         let requested = self.spec.resources.requests.bytes()?;
@@ -266,8 +273,8 @@ impl PartialPvc {
         Some(wait.with_error(error_message.or(failed_status)))
     }
 
-    /// Returns a wait if a bound PVC requests a VolumeAttributesClass that its volume does not have
-    /// yet.
+    /// Returns an entry for the status report if a bound PVC requests a VolumeAttributesClass that
+    /// its volume does not have yet.
     fn modification_wait(&self, driver: &str) -> Option<ObservedWait> {
         let requested_class = &self.spec.volume_attributes_class_name;
         let is_bound = self.status.capacity.storage.is_some();
@@ -309,7 +316,8 @@ impl PartialPvc {
         Some(&self.storage_class(classes)?.provisioner)
     }
 
-    /// Returns whether the PVC is provisioned only for a selected node, and has no such node yet.
+    /// Returns whether the PVC has the binding mode WaitForFirstConsumer, and the scheduler has not
+    /// selected a node yet.
     fn needs_selected_node(&self, classes: &StorageClassesByName) -> bool {
         self.annotation(SELECTED_NODE_ANNOTATION).is_none()
             && self.has_binding_mode(classes, "WaitForFirstConsumer")
@@ -332,10 +340,11 @@ impl PartialPvc {
         self.annotation(STORAGE_CLASS_ANNOTATION).or(self.spec.storage_class_name.as_deref())
     }
 
-    /// Returns the latest time at which certain fields of the PVC can have been written.
-    /// `has_fields` says whether an entry of `managedFields` covers these fields.
+    /// Estimates from `managedFields` when certain fields of the PVC were last written.
+    /// `has_fields` returns whether an entry of `managedFields` contains the fields of interest.
     ///
-    /// Only `managedFields` records such a time, and it has only each client's last change.
+    /// The estimate can be too late, because each entry has only the time of its client's last
+    /// change to any field.
     fn write_time(&self, has_fields: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
         self.metadata
             .managed_fields

@@ -46,7 +46,7 @@ const TABLE_FORMAT: ResponseFormat = ResponseFormat {
 const TABLE_WITH_METADATA_FORMAT: ResponseFormat =
     ResponseFormat { extra_query: "&includeObject=Metadata", page_size: 500, ..TABLE_FORMAT };
 
-/// The largest number of unparsable objects that the report names for one resource.
+/// The largest number of unparsable objects that the status report lists by name for one resource.
 const MAX_UNPARSABLE_NAMES: usize = 10;
 
 /// The error that [`read`](super::read) returns if the API server is unreachable, returns an error,
@@ -67,7 +67,8 @@ pub(super) struct ListRequest<'a> {
     label_selector: Option<&'a str>,
     /// Whether to retry in the client's default namespace if RBAC forbids the cluster-wide list.
     falls_back_to_default_namespace: bool,
-    /// Whether each row of a table should include the object's labels and annotations.
+    /// Whether the labels and annotations of each object are requested too, if the list is read as
+    /// a `kubectl get` table.
     includes_row_metadata: bool,
     /// Whether the resource is defined by a CRD, so that a 404 means that the CRD is not installed.
     is_custom_resource: bool,
@@ -80,7 +81,7 @@ pub(super) struct ClusterReader {
     timeout: Duration,
     /// The API server's time, from the `Date` header of the first successful response.
     server_time: OnceLock<Timestamp>,
-    /// The messages for the report that say what could not be checked.
+    /// The messages for the status report that tell the user what could not be checked.
     unchecked: Mutex<BTreeSet<String>>,
     /// The resources that could not be listed in all or some namespaces, because RBAC forbids the
     /// list or the cluster lacks the API.
@@ -89,7 +90,7 @@ pub(super) struct ClusterReader {
     unparsable_objects: Mutex<BTreeMap<&'static str, BTreeSet<String>>>,
 }
 
-/// The result of listing a custom resource.
+/// Whether the objects of a custom resource could be listed, and if not, why.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum CrdListResult {
     Listed,
@@ -136,7 +137,8 @@ struct RawListPage<'a> {
     column_definitions: Option<Vec<Value>>,
 }
 
-/// An object of which only the name is parsed, to report that the full object cannot be parsed.
+/// The name and namespace of an object. If the full object cannot be parsed, this type is parsed
+/// instead, so that the error message can name the object.
 #[derive(Deserialize)]
 struct NamedObject {
     metadata: NamespacedName,
@@ -201,7 +203,8 @@ impl<'a> ListRequest<'a> {
         Self { falls_back_to_default_namespace: true, ..self }
     }
 
-    /// Makes a table include the labels and annotations of the object in each row.
+    /// Requests the labels and annotations of each object too, if the list is read as a
+    /// `kubectl get` table.
     pub(super) fn with_row_metadata(self) -> Self {
         Self { includes_row_metadata: true, ..self }
     }
@@ -290,8 +293,8 @@ impl ClusterReader {
         Ok(CrdListResult::Missing)
     }
 
-    /// Reads a list as a table, and calls `handle` with the named columns of each row. Returns
-    /// whether the objects could be listed.
+    /// Reads a list as the table that `kubectl get` prints, and calls `handle` with the named
+    /// columns of each row. Returns whether the objects could be listed.
     ///
     /// A column that the API server's table does not have is passed as an empty string.
     pub(super) async fn for_each_row<const N: usize>(
@@ -317,7 +320,8 @@ impl ClusterReader {
         Ok(self.record_access(list, access))
     }
 
-    /// Returns whether all lists of a resource so far were allowed and had no unparsable object.
+    /// Returns whether no object of a resource was missed so far: RBAC has allowed each list
+    /// request, the API exists, and each object could be parsed.
     pub(super) fn has_read_all(&self, plural: &str) -> bool {
         !self.unlisted_resources.lock().contains(plural)
             && !self.unparsable_objects.lock().contains_key(plural)
@@ -329,12 +333,12 @@ impl ClusterReader {
         self.unlisted_resources.lock().contains(plural) || self.is_unparsable(plural, full_name)
     }
 
-    /// Returns whether a list contained the object `namespace/name`, but could not parse it.
+    /// Returns whether the object `namespace/name` was in a list response, but could not be parsed.
     pub(super) fn is_unparsable(&self, plural: &str, full_name: &str) -> bool {
         self.unparsable_objects.lock().get(plural).is_some_and(|names| names.contains(full_name))
     }
 
-    /// Adds a message to the report's list of things that could not be checked.
+    /// Adds a message to the status report's list of things that could not be checked.
     pub(super) fn add_unchecked(&self, message: String) {
         self.unchecked.lock().insert(message);
     }
@@ -364,8 +368,8 @@ impl ClusterReader {
         Ok(Vec::from_iter(messages))
     }
 
-    /// Returns whether a list was allowed. If the list was refused, records the refusal for the
-    /// report.
+    /// Returns whether a list request was allowed. If RBAC forbids the list, or the cluster lacks
+    /// the API, also adds a message about that to the status report.
     fn record_access(&self, list: ListRequest<'_>, access: ListAccess) -> bool {
         match (access, list.namespace) {
             (ListAccess::Allowed, _) => return true,
@@ -386,8 +390,8 @@ impl ClusterReader {
 
     /// Reads all pages of a list, and calls `handle` for each object or table row.
     ///
-    /// The first argument of `handle` has the column definitions if the page is a table. An item
-    /// that cannot be parsed is skipped, and its name is recorded.
+    /// If the list is read as a `kubectl get` table, the first argument of `handle` has the column
+    /// definitions. An item that cannot be parsed is skipped, and its name is recorded.
     async fn read_pages<T: DeserializeOwned>(
         &self,
         list: ListRequest<'_>,

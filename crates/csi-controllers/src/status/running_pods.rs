@@ -13,8 +13,8 @@ use super::events::pods_with_mount_failures;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
-/// The largest number of filtered pod lists to request. One list of all running pods is faster than
-/// more requests.
+/// The largest number of separate list requests for running pods, each with its own namespace and
+/// field selector. If more are needed, one list of all running pods is faster.
 const MAX_FILTERED_REQUESTS: usize = 100;
 const RUNNING_SELECTOR: &str = "status.phase=Running";
 /// How long the kubelet may take to finish the expansion of a mounted volume. The kubelet notices
@@ -25,7 +25,8 @@ const NODE_EXPANSION_SECONDS: i64 = 300;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PodListFilter {
     namespace: String,
-    /// The text to append to the field selector. It is empty, or starts with a comma.
+    /// A further condition to append to the field selector for running pods, such as
+    /// `,spec.nodeName=a`. It is empty if there is no further condition.
     extra_selector: String,
 }
 
@@ -37,8 +38,8 @@ pub(super) struct PvcOnNode<'a> {
     pub(super) node: &'a str,
 }
 
-/// Returns the running pods that fail to mount their volumes again, as after a reboot of their
-/// node.
+/// Returns the pods that ran before, and now fail to remount their volumes, for example after a
+/// reboot of their node.
 ///
 /// The phase of these pods stays Running, so only their events reveal them. `known_pods` are the
 /// pods that the caller has already read, and are not returned again.
@@ -99,11 +100,11 @@ pub(super) async fn find_pods_using_pvcs<'a>(
     Ok(pod_names)
 }
 
-/// Adds a running pod that uses the PVC, and that pod's node, to each overdue expansion or
-/// modification in `pvc_waits`.
+/// Finds a running pod for each PVC whose expansion or modification takes too long, and adds the
+/// pod and its node to the PVC's entry in the status report.
 ///
-/// The kubelet on that node may be the cause of the delay. An expansion that has waited five
-/// minutes for the kubelet of a running pod becomes stuck.
+/// The kubelet on that node may be the cause of the delay. If the kubelet has not finished an
+/// expansion after five minutes with a running pod, the expansion is marked as stuck.
 pub(super) async fn add_pods_to_pvc_changes(
     reader: &ClusterReader,
     pvc_waits: &mut [ObservedWait],
@@ -137,8 +138,8 @@ pub(super) async fn add_pods_to_pvc_changes(
     for_each_running_pod(reader, filters, add_pod).await
 }
 
-/// Returns whether a wait is an overdue expansion or modification, for which the report should name
-/// a running pod.
+/// Returns whether an entry of the status report is an expansion or modification that takes too
+/// long. The report then names a running pod that uses the PVC.
 fn needs_running_pod(wait: &ObservedWait, now: Timestamp) -> bool {
     if !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify) {
         return false;
@@ -156,7 +157,8 @@ fn is_kubelet_overdue(since: Option<Timestamp>, now: Timestamp) -> bool {
 
 /// Calls `handle` for each running pod with volumes that matches one of the filters.
 ///
-/// `handle` may get a pod twice. With too many filters, it gets all running pods with volumes.
+/// `handle` may get a pod twice. If there are more than [`MAX_FILTERED_REQUESTS`] filters, they are
+/// ignored, and `handle` gets all running pods with volumes.
 async fn for_each_running_pod(
     reader: &ClusterReader,
     filters: BTreeSet<PodListFilter>,

@@ -1,6 +1,8 @@
 //! Finds the VolumeSnapshots and VolumeGroupSnapshots that wait for the snapshot-controller or for
 //! their driver.
 //!
+//! A *wait* is an entry of the status report for an operation that has not finished.
+//!
 //! Only a VolumeSnapshotContent names a driver, and the snapshot-controller creates that object.
 //! Until then, the driver is taken from the VolumeSnapshotClass, from the snapshot's source PVC, or
 //! from a PVC that restores the snapshot.
@@ -54,9 +56,9 @@ pub(super) struct UnreadySnapshots {
     pub(super) contents_result: CrdListResult,
     /// The names of all snapshots that are not ready to use, as `namespace/name`.
     pub(super) names: BTreeSet<String>,
-    /// The waits of VolumeSnapshotContents for the driver, and of snapshots for the
-    /// snapshot-controller. A wait's driver is empty if the snapshot has neither a
-    /// VolumeSnapshotContent nor a VolumeSnapshotClass that names the driver.
+    /// The status report's entries for the snapshots that wait for their driver or for the
+    /// snapshot-controller. The `driver` of an entry is empty if neither a VolumeSnapshotContent
+    /// nor a VolumeSnapshotClass names the driver.
     pub(super) waits: Vec<ObservedWait>,
     /// Maps each snapshot whose driver is unknown to its source PVC, both as `namespace/name`.
     pub(super) source_pvcs: BTreeMap<String, String>,
@@ -94,8 +96,9 @@ struct PartialSnapshotClass {
 }
 
 impl UnreadySnapshots {
-    /// Lists the snapshots of one API and their VolumeSnapshotContents, and collects their waits.
-    /// The VolumeSnapshotClasses are listed only if a snapshot has no VolumeSnapshotContent.
+    /// Lists either the VolumeSnapshots or the VolumeGroupSnapshots with their contents, and finds
+    /// out what each unready snapshot waits for. The snapshot classes are listed only if a snapshot
+    /// has no content object.
     pub(super) async fn read(reader: &ClusterReader, api: &SnapshotApi) -> Result<Self, ReadError> {
         // This map has the unready snapshots for which no VolumeSnapshotContent was found so far.
         let mut pending = BTreeMap::new();
@@ -154,8 +157,8 @@ impl UnreadySnapshots {
 }
 
 impl PartialSnapshot {
-    /// Returns the wait of this snapshot for the snapshot-controller. `missing_crd` names a CRD
-    /// that the snapshot-controller needs and that is not installed.
+    /// Returns the status report's entry for a snapshot that waits for the snapshot-controller.
+    /// `missing_crd` names a CRD that the snapshot-controller needs and that is not installed.
     fn wait_for_controller(
         &self,
         driver: &str,
@@ -193,8 +196,9 @@ fn take_snapshot_of(
     snapshots.remove(&name)
 }
 
-/// Returns the wait of a VolumeSnapshotContent for the driver. If the driver has nothing left to
-/// do, returns the wait of the unready snapshot for the snapshot-controller instead.
+/// Returns an entry for the status report if a VolumeSnapshotContent waits for the driver. If the
+/// driver has finished, but the VolumeSnapshot is still not ready, the entry says that the snapshot
+/// waits for the snapshot-controller.
 fn wait_of_content_or_snapshot(
     content: &PartialSnapshotContent,
     unready_snapshot: Option<PartialSnapshot>,

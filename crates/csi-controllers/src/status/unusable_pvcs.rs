@@ -14,10 +14,11 @@ const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 /// already uses the PVC.
 const READ_WRITE_ONCE_POD: &str = "ReadWriteOncePod";
 
-/// Returns a wait if a PVC is `Lost`, or is in another state in which its pod cannot use it.
+/// Returns an entry for the status report if a PVC is `Lost`, or cannot be used by its pod for
+/// another reason, for example because it is being deleted.
 ///
-/// `pod` is a pod that uses the PVC and is not running. The wait's driver is empty if the PVC does
-/// not show its driver.
+/// `pod` is a pod that uses the PVC and is not running. The `driver` of the entry is empty if
+/// neither the PVC nor its StorageClass names a driver.
 pub(super) fn unusable_pvc_wait(
     pvc: &PartialPvc,
     classes: &StorageClassesByName,
@@ -92,10 +93,10 @@ pub(super) fn unusable_pvc_wait(
     None
 }
 
-/// Returns the wait of a pod for a PVC that does not exist.
+/// Returns the status report's entry for a pod that waits for a PVC that does not exist.
 ///
-/// The wait has a driver only if the PVC belongs to an ephemeral volume, whose template leads to a
-/// StorageClass.
+/// The driver is known only if the PVC belongs to a generic ephemeral volume, because the pod's PVC
+/// template then gives the StorageClass.
 pub(super) fn missing_pvc_wait(
     pvc_name: &str,
     classes: &StorageClassesByName,

@@ -1,4 +1,6 @@
 //! Finds out what a PV, a VolumeAttachment or a VolumeSnapshotContent waits for.
+//!
+//! A *wait* is an entry of the status report for an operation that has not finished.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -133,7 +135,8 @@ impl PartialPv {
         self.status.phase == "Bound"
     }
 
-    /// Returns a wait if a CSI PV waits for its node or for its deletion.
+    /// Returns an entry for the status report if a CSI PV waits for its deletion, or for a ready
+    /// node that matches its node affinity.
     ///
     /// `pod` is a pod that uses the PV's PVC and is not running.
     pub(super) fn pending_wait(
@@ -149,8 +152,9 @@ impl PartialPv {
         }
     }
 
-    /// Returns a wait if no ready node can access a bound PV. If no pod needs the PV, the PV is
-    /// reported only if its one particular node was deleted.
+    /// Returns an entry for the status report if no ready node matches the node affinity of a bound
+    /// PV. A PV that no pod needs is reported only if it is tied to one node, and that node was
+    /// deleted.
     fn node_wait(
         &self,
         volume: DriverVolume,
@@ -172,8 +176,8 @@ impl PartialPv {
         Some(wait.since(pod.since).with_reason(stuck_after, &unmet.reason))
     }
 
-    /// Returns a wait if an unbound PV waits for DeleteVolume, or for the provisioner or attacher
-    /// to remove a finalizer.
+    /// Returns an entry for the status report if an unbound PV waits for DeleteVolume, or for the
+    /// provisioner or attacher to remove a finalizer.
     fn deletion_wait(&self, volume: DriverVolume, topology: &NodeTopology) -> Option<ObservedWait> {
         let Self { metadata, spec, status } = self;
         let released_at = status.last_phase_transition_time.0;
@@ -220,8 +224,9 @@ impl PartialAttachment {
         Some(PvOnNode { pv, node: self.spec.node_name.clone() })
     }
 
-    /// Returns a wait if the VolumeAttachment waits to be attached or detached, or if the storage
-    /// has lost the attachment.
+    /// Returns an entry for the status report if the VolumeAttachment waits to be attached or
+    /// detached. Also returns an entry if it is marked as attached, but has an `attachError`
+    /// because the storage backend no longer has the volume attached.
     pub(super) fn pending_wait(&self) -> Option<ObservedWait> {
         let Self { metadata, status, .. } = self;
         let deleted_at = metadata.deletion_timestamp.0;
@@ -241,7 +246,8 @@ impl PartialAttachment {
         Some(self.new_wait(Operation::Attach).since(created_at).with_error(error))
     }
 
-    /// Creates a wait with the name of the PV, or of the VolumeAttachment if it has no PV.
+    /// Creates the status report's entry for this VolumeAttachment. The entry shows the name of the
+    /// PV, or the VolumeAttachment's own name if it has no PV.
     fn new_wait(&self, operation: Operation) -> ObservedWait {
         let Self { metadata, spec, .. } = self;
         let name = spec.source.persistent_volume_name.as_ref().unwrap_or(&metadata.name);
@@ -261,7 +267,8 @@ impl PartialSnapshotContent {
         &self.spec.snapshot_ref
     }
 
-    /// Returns a wait if the driver still has to take, finish or delete the snapshot.
+    /// Returns an entry for the status report if the driver still has to take, finish or delete the
+    /// snapshot.
     pub(super) fn pending_wait(&self) -> Option<ObservedWait> {
         let Self { metadata, status, .. } = self;
         if metadata.deletion_timestamp.0.is_some() {
@@ -281,8 +288,9 @@ impl PartialSnapshotContent {
         Some(wait.with_error(status.error.as_ref().map(|error| error.message.as_str())))
     }
 
-    /// Returns a wait if the snapshotter is allowed to delete the snapshot of a deleted
-    /// VolumeSnapshotContent, and has not removed its finalizer yet.
+    /// Returns an entry for the status report if a deleted VolumeSnapshotContent waits for the
+    /// snapshotter. That is the case if the snapshot-controller has allowed the deletion, and the
+    /// snapshotter's finalizer is still there.
     fn deletion_wait(&self) -> Option<ObservedWait> {
         let Self { metadata, spec, .. } = self;
         let is_unbound = spec.source.snapshot_handle.is_some() && spec.snapshot_ref.uid.is_empty();
@@ -298,7 +306,8 @@ impl PartialSnapshotContent {
         Some(self.new_wait(Operation::DeleteSnapshot).since(metadata.deletion_timestamp.0))
     }
 
-    /// Creates a wait with the name of the VolumeSnapshot, because the user knows that name.
+    /// Creates the status report's entry for this VolumeSnapshotContent. The entry shows the name
+    /// of the VolumeSnapshot, because the user knows that name.
     fn new_wait(&self, operation: Operation) -> ObservedWait {
         let snapshot = &self.spec.snapshot_ref;
         let name = format!("{}/{}", snapshot.namespace, snapshot.name);

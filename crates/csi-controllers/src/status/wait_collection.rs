@@ -1,5 +1,8 @@
 //! Collects all objects that wait for a driver, from a new PVC to the deletion of its volume.
 //!
+//! A *wait* is an entry of the status report for an operation that has not finished. A *stuck* wait
+//! is reported as a problem.
+//!
 //! Each list is evaluated page by page, and only the objects that wait are kept. The order of the
 //! steps therefore matters:
 //!
@@ -31,8 +34,8 @@ use super::waiting::{ObservedWait, Operation, StuckAfter, Waiting, event_reasons
 
 const PVCS_PLURAL: &str = "persistentvolumeclaims";
 
-/// The waiting objects of one kind, by driver and oldest first. It is `None` if the objects of that
-/// kind cannot be listed.
+/// The objects of one kind that wait for an operation such as provisioning, by the driver's name
+/// and oldest first. It is `None` if the objects of that kind cannot be listed.
 pub(super) type WaitingByDriver = Option<BTreeMap<String, Vec<Waiting>>>;
 
 /// All objects of the cluster that wait for an operation, by kind and driver.
@@ -46,20 +49,23 @@ pub(super) struct WaitingObjects {
     pub(super) non_csi_provisioners: BTreeSet<String>,
 }
 
-/// The waits of all objects of one kind, or `None` if the objects of that kind cannot be listed.
+/// The status report's entries for the objects of one kind that wait for an operation, or `None` if
+/// the objects of that kind cannot be listed.
 type ListedWaits = Option<Vec<ObservedWait>>;
 
 /// A map whose keys are the names of PVCs, as `namespace/name`.
 type ByPvc<'a, T> = BTreeMap<&'a str, T>;
 
-/// The data that is kept from the list of all PVCs.
+/// What the status report needs from all PVCs: their unfinished operations, and their volumes,
+/// drivers and data sources.
 #[derive(Default)]
 struct PvcScan<'a> {
     waits: ListedWaits,
-    /// The volume of each existing PVC that a non-running pod uses, according to the PVC. The value
-    /// is `None` if the PVC is unbound or does not show its driver.
+    /// The PV name and driver of each existing PVC that a non-running pod uses, as read from the
+    /// PVC. The value is `None` if the PVC is unbound or its driver is unknown.
     volumes: ByPvc<'a, Option<DriverVolume>>,
-    /// The driver of each PVC that is the source of a snapshot whose driver is unknown.
+    /// Maps the source PVC of a VolumeSnapshot to that PVC's driver, if known. The map covers only
+    /// the snapshots whose own driver is unknown.
     source_pvc_drivers: BTreeMap<String, Option<String>>,
     /// Maps the name of a VolumeSnapshot to the driver of an unbound PVC that restores it.
     restoring_drivers: BTreeMap<String, String>,
@@ -67,12 +73,13 @@ struct PvcScan<'a> {
     snapshots_to_restore: BTreeMap<String, String>,
 }
 
-/// The data that is kept from the list of all PVs.
+/// What the status report needs from all PVs: their unfinished operations, and the drivers of the
+/// PVCs that non-running pods use.
 #[derive(Default)]
 struct PvScan<'a> {
     waits: ListedWaits,
-    /// The volume of each bound PVC that a non-running pod uses, according to the PV. The value is
-    /// `None` if the PV is not a CSI volume.
+    /// The PV name and driver of each bound PVC that a non-running pod uses, as read from the PV.
+    /// The value is `None` if the PV is not a CSI volume.
     volumes: ByPvc<'a, Option<DriverVolume>>,
     /// The driver of each PVC that a non-running pod uses, according to a PV that references the
     /// PVC. The PV does not have to be bound.
@@ -81,7 +88,8 @@ struct PvScan<'a> {
     non_csi_provisioners: BTreeSet<String>,
 }
 
-/// The data that is kept from the list of all VolumeAttachments.
+/// What the status report needs from all VolumeAttachments: their unfinished operations, and the
+/// nodes to which PVs are attached.
 #[derive(Default)]
 struct AttachmentScan {
     waits: ListedWaits,
@@ -101,7 +109,8 @@ struct VolumeUse<'a> {
 }
 
 impl WaitingObjects {
-    /// Reads all objects that wait for one of the drivers that `is_wanted` accepts.
+    /// Finds all PVCs, PVs, VolumeAttachments, mounts and snapshots that wait for an operation.
+    /// `is_wanted` gets a driver's name, and returns whether to include that driver.
     pub(super) async fn read(
         reader: &ClusterReader,
         classes: &StorageClassesByName,
@@ -209,9 +218,10 @@ impl WaitingObjects {
 }
 
 impl<'a> PvcScan<'a> {
-    /// Lists the PVCs, and keeps their waits and the data that pods and snapshots need.
+    /// Lists the PVCs, and collects their unfinished operations for the status report. Also
+    /// remembers the drivers of the PVCs that non-running pods or unready snapshots use.
     ///
-    /// A wait whose driver is unknown is kept too, because a PV may still reveal the driver.
+    /// An operation whose driver is unknown is kept too, because a PV may still reveal the driver.
     async fn read(
         reader: &ClusterReader,
         classes: &StorageClassesByName,
@@ -263,7 +273,8 @@ impl<'a> PvcScan<'a> {
 }
 
 impl<'a> PvScan<'a> {
-    /// Lists the PVs, and keeps their waits and the data that the non-running pods need.
+    /// Lists the PVs, and collects their unfinished operations for the status report. Also
+    /// remembers the drivers of the PVs that non-running pods use.
     async fn read(
         reader: &ClusterReader,
         topology: &NodeTopology,
@@ -296,7 +307,8 @@ impl<'a> PvScan<'a> {
 }
 
 impl AttachmentScan {
-    /// Lists the VolumeAttachments, and keeps their waits and the nodes of the attached PVs.
+    /// Lists the VolumeAttachments, and collects their unfinished operations for the status report.
+    /// Also remembers the nodes to which each PV is attached.
     async fn read(
         reader: &ClusterReader,
         pod_by_pvc: &ByPvc<'_, &ConsumerPod>,
@@ -315,7 +327,8 @@ impl AttachmentScan {
     }
 }
 
-/// Calls `wait_of` for each object of a list, and returns the waits that `wait_of` has returned.
+/// Lists objects, and collects the status report's entries for them. `wait_of` returns an entry if
+/// its object waits for an operation.
 async fn list_waits<T: DeserializeOwned>(
     reader: &ClusterReader,
     list: ListRequest<'_>,
@@ -326,8 +339,9 @@ async fn list_waits<T: DeserializeOwned>(
     Ok(was_listed.then_some(waits))
 }
 
-/// Chooses for each PVC the pod that the report names: the pod that is furthest from running. A
-/// deleted pod is chosen only if the PVC has no other pod, and only once its containers terminated.
+/// Chooses for each PVC the one pod that the status report names. An unscheduled pod is preferred,
+/// then a pod that is mounting its volumes, and then a pod with mounted volumes. A deleted pod
+/// comes last, and counts only after its containers have terminated.
 fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
     let progress = |pod: &ConsumerPod| match pod.stage {
         PodStage::Unscheduled(_) => 0,
@@ -347,8 +361,9 @@ fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
     pod_by_pvc
 }
 
-/// Takes the waits of the snapshots and group snapshots, and returns the waits that belong to a
-/// wanted driver. A snapshot without a known driver gets the driver of a related PVC.
+/// Moves the status report's entries out of `snapshots` and `group_snapshots`, and returns the
+/// entries whose driver `is_wanted` accepts. A snapshot without a known driver gets the driver of
+/// its source PVC, or of a PVC that restores it.
 fn take_snapshot_waits(
     reader: &ClusterReader,
     snapshots: &mut UnreadySnapshots,
@@ -374,10 +389,11 @@ fn take_snapshot_waits(
     Some(waits)
 }
 
-/// Sets the driver of each wait that has no driver, by calling `driver_of` with the object's name.
+/// Fills in the driver of each status report entry that has none. `driver_of` gets the name of the
+/// entry's object, and returns its driver.
 ///
-/// Waits whose driver stays unknown are removed. If any of these waits is stuck, it is reported as
-/// unchecked.
+/// Entries whose driver stays unknown are removed. If a removed entry is stuck, the report gets a
+/// message that its driver could not be found.
 fn assign_drivers(
     reader: &ClusterReader,
     waits: &mut Vec<ObservedWait>,
@@ -401,7 +417,8 @@ fn assign_drivers(
     waits.retain(|wait| !wait.driver.is_empty());
 }
 
-/// Returns each pair of a pod and one of its volumes, if the volume belongs to a wanted driver.
+/// Returns each pair of a pod and one of its volumes, if `is_wanted` accepts the name of the
+/// volume's driver.
 fn find_volume_uses<'a>(
     pods: &'a [ConsumerPod],
     volume_by_pvc: &'a ByPvc<Option<DriverVolume>>,
@@ -427,8 +444,9 @@ fn find_volume_uses<'a>(
     volume_uses
 }
 
-/// Returns the reasons of the events that must be read, by the UID of the object that waits or of
-/// the pod that is mounting its volumes.
+/// Returns which Events the status report needs: a map from an object's UID to the wanted values of
+/// `reason`. The map covers each object that waits for an operation, and each pod that is mounting
+/// its volumes.
 fn needed_event_reasons<'a>(
     wait_lists: [&'a ListedWaits; 3],
     volume_uses: &[VolumeUse<'a>],
@@ -449,10 +467,11 @@ fn needed_event_reasons<'a>(
     reasons_by_uid
 }
 
-/// Returns the waits of pods for their volumes on their nodes.
+/// Returns the status report's entries for the pods that wait for a volume to be attached, mounted
+/// or unmounted.
 ///
-/// If a waiting VolumeAttachment already explains why a pod does not start, the pod gets no wait of
-/// its own. The pod's name is added to the VolumeAttachment's wait instead.
+/// If a VolumeAttachment is already reported as the reason why a pod does not start, the pod gets
+/// no entry of its own. The pod's name is added to the VolumeAttachment's entry instead.
 async fn find_mount_waits(
     reader: &ClusterReader,
     pods: &[ConsumerPod],
@@ -517,8 +536,9 @@ fn nodes_of_pv<'a>(attached_pvs: &'a BTreeSet<PvOnNode>, pv: &str) -> Vec<&'a st
         .collect()
 }
 
-/// Names `pod` in each wait of a VolumeAttachment that keeps the pod from starting, unless the wait
-/// already names a pod. Returns whether any of the VolumeAttachments keeps the pod from starting.
+/// Adds the name of `pod` to the status report's entry of each VolumeAttachment that keeps the pod
+/// from starting. An entry that already names a pod stays unchanged. Returns whether any of the
+/// VolumeAttachments keeps the pod from starting.
 fn add_pod_to_blocking_attachments(attachments: &mut [&mut Waiting], pod: &ConsumerPod) -> bool {
     let mut is_blocked = false;
     for attachment in attachments {
@@ -531,10 +551,11 @@ fn add_pod_to_blocking_attachments(attachments: &mut [&mut Waiting], pod: &Consu
     is_blocked
 }
 
-/// Removes the `Schedule` waits of the PVCs that no pod uses, because these PVCs wait for nothing.
+/// Removes the status report's entries for unbound PVCs that wait for the scheduler, but that no
+/// pod uses. It is normal for these PVCs to stay unbound.
 ///
-/// The pods may be unreadable. So a wait also stays if the event `WaitForPodScheduled` shows that
-/// the PVC has a pod, and that event becomes the wait's reason.
+/// RBAC may forbid listing pods. So an entry also stays if the PVC's event `WaitForPodScheduled`
+/// shows that a pod exists. The entry then shows that event's message.
 fn remove_waits_of_unused_pvcs(pvc_waits: &mut Vec<ObservedWait>, events: &EventsByUid) {
     pvc_waits.retain_mut(|wait| {
         if wait.waiting.operation != Operation::Schedule || wait.waiting.pod.is_some() {
@@ -551,9 +572,10 @@ fn remove_waits_of_unused_pvcs(pvc_waits: &mut Vec<ObservedWait>, events: &Event
     });
 }
 
-/// Adds a wait for each bound PVC whose pod the scheduler refuses because of the PVC's driver.
+/// Adds an entry to the status report for each bound PVC whose pod cannot be scheduled, because
+/// nodes lack the PVC's driver or have reached their volume limit.
 ///
-/// A PVC gets at most one such wait, and none if the PVC is already reported as unusable.
+/// A PVC gets at most one of these entries, and none if the PVC is already reported as unusable.
 fn add_scheduling_waits(pvc_waits: &mut Vec<ObservedWait>, volume_uses: &[VolumeUse]) {
     let mut reported_pvcs: BTreeSet<_> = pvc_waits
         .iter()
@@ -572,7 +594,8 @@ fn add_scheduling_waits(pvc_waits: &mut Vec<ObservedWait>, volume_uses: &[Volume
     }
 }
 
-/// Sets the reason of an unexplained wait if the wait's node was deleted or is not ready.
+/// Gives an entry of the status report the reason "the Node was deleted" or "the Node is not
+/// ready", if that is true and the entry has no other reason.
 fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
     let is_unexplained =
         wait.stuck_after == StuckAfter::OneMinute && wait.waiting.reason.is_empty();
@@ -590,11 +613,12 @@ fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWai
     }
 }
 
-/// Adjusts the wait of a PVC that restores a VolumeSnapshot.
+/// Decides whether a PVC that restores a VolumeSnapshot is stuck, and updates the PVC's entry in
+/// the status report.
 ///
-/// A restore may wait for any length of time, but only while its VolumeSnapshot is really not
-/// ready. The restore is stuck if the snapshot CRD is missing, or if the provisioner has stopped
-/// retrying although the VolumeSnapshot is no longer pending.
+/// The restore is not stuck while the VolumeSnapshot is not ready. It is stuck if the snapshot CRD
+/// is missing. It is also stuck if the VolumeSnapshot is now ready or deleted, but the provisioner
+/// has stopped retrying.
 fn judge_restore(
     wait: ObservedWait,
     snapshot: &str,
@@ -621,7 +645,8 @@ fn judge_restore(
     wait
 }
 
-/// Decides for each wait whether it is stuck, and groups the waits by driver, oldest first.
+/// Decides for each entry of the status report whether its operation is stuck, and groups the
+/// entries by driver, oldest first.
 fn group_by_driver(waits: ListedWaits, now: Timestamp) -> WaitingByDriver {
     let mut by_driver = BTreeMap::<String, Vec<Waiting>>::new();
     for mut wait in waits? {

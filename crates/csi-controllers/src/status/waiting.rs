@@ -1,5 +1,8 @@
 //! Decides whether an object that waits for an operation is stuck, and which reason to show.
 //!
+//! A *wait* is an entry of the status report for an operation that has not finished. A *stuck* wait
+//! is reported as a problem.
+//!
 //! An [`ObservedWait`] starts with [`StuckAfter::OneMinute`]. The object's state can change that
 //! rule, and an error in the object or in its events can change it again: a transient error keeps
 //! the rule, and most other errors make the wait stuck immediately.
@@ -13,15 +16,17 @@ use super::common_fields::{NORMAL_WAIT_SECONDS, seconds_between};
 use super::events::AggregatedEvent;
 use crate::api::event_cause::FailureCause;
 
-/// The gRPC codes that healthy drivers return too. Each code is listed in the spelling of the
-/// upstream sidecars and in the spelling of our controllers.
+/// The gRPC codes that even a healthy driver sometimes returns, as text to search for in error
+/// messages. Each code is listed as the upstream sidecars write it, and as our controllers write
+/// it.
 const TRANSIENT_CODES: [&str; 4] =
     ["code = DeadlineExceeded", "DEADLINE_EXCEEDED", "code = Aborted", "ABORTED"];
 /// The gRPC code for "the volume is still in use", which is transient only for a deletion. The PVC
 /// of a force-deleted pod can be deleted before the volume is unmounted.
 const TRANSIENT_DELETION_CODES: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
-/// The texts by which transient errors without a [`FailureCause`] are recognized. Kubernetes, the
-/// upstream sidecars and older releases of our controllers report such errors.
+/// The parts of error messages that mark an error as transient. They are used for errors without a
+/// [`FailureCause`], which come from Kubernetes, from the upstream sidecars and from older releases
+/// of our controllers.
 const TRANSIENT_TEXTS: [&str; 6] = [
     "the object has been modified",
     "is still attached to node",
@@ -46,48 +51,53 @@ pub struct Waiting {
     pub pod: Option<String>,
     /// The name of the node on which the volume is needed, if a node is chosen.
     pub node: Option<String>,
-    /// The time at which the wait began, if the object or its events record that time.
+    /// The time since which the object has been waiting for the operation, if the object or its
+    /// events record that time.
     pub since: Option<Timestamp>,
-    /// The explanation of the wait: the most informative error, or else the message of the latest
-    /// event. It is empty if neither exists.
+    /// The explanation of why the operation has not finished: the most informative error, or else
+    /// the message of the latest event. It is empty if neither exists.
     pub reason: String,
-    /// Whether the wait is a problem. That is usually the case if the object has an error, or has
-    /// waited for the driver for more than a minute. [`Operation`] has the exact rules.
+    /// Whether the unfinished operation is reported as a problem. That is usually the case if the
+    /// object has an error, or has waited for the driver for more than a minute. [`Operation`] has
+    /// the exact rules.
     pub stuck: bool,
 }
 
 /// The operation that a PVC, PV, inline volume or snapshot waits for.
 ///
-/// Unless a variant says otherwise, a wait is stuck if it has an error, or has lasted for over a
-/// minute by the clock of the API server.
+/// A wait that is *stuck* is reported as a problem. Unless a variant says otherwise, a wait is
+/// stuck if it has an error, or has lasted for over a minute by the clock of the API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Operation {
-    /// A PVC waits for CreateVolume. The wait starts when the PVC gets its node and provisioner.
+    /// A PVC waits for CreateVolume. The wait starts when Kubernetes annotates the PVC with its
+    /// provisioner and its selected node.
     ///
-    /// A restore is never stuck while its VolumeSnapshot is not ready, because the snapshot has a
-    /// wait of its own. Otherwise, a clone or restore that takes over a minute is stuck.
+    /// A restore is never reported as stuck while its VolumeSnapshot is not ready, because the
+    /// snapshot is reported separately. Otherwise, a clone or restore that takes over a minute is
+    /// stuck.
     Provision,
     /// A PVC waits for its volume to be expanded. The wait starts when the PVC's size is changed.
     ///
-    /// While the kubelet has to finish the expansion, the wait is stuck only if it has an error, or
-    /// after five minutes with a running pod.
+    /// The last step of an expansion can need the kubelet. That step is reported as stuck only if
+    /// it has an error, or if it is still unfinished after five minutes with a running pod.
     Expand,
     /// A volume waits for ControllerPublishVolume. The wait starts when the VolumeAttachment is
     /// created.
     ///
-    /// An attached VolumeAttachment with an `attachError` is stuck at once, because the storage has
-    /// lost the attachment.
+    /// A VolumeAttachment that is marked as attached but has an `attachError` is stuck at once,
+    /// because the storage backend no longer has the volume attached.
     ///
-    /// In [`Driver::mounts`](super::Driver::mounts), this operation means that the volume stays
-    /// attached to another node, or that only the pod's events show the attachment. That wait
-    /// starts when the pod gets its node, or at the first event `FailedAttachVolume`. It is never
-    /// stuck while a pod on the other node uses the volume.
+    /// In [`Driver::mounts`](super::Driver::mounts), this operation has two other meanings. Either
+    /// the volume is still attached to another node, and the wait starts when the pod is scheduled.
+    /// Or only the pod's events show a failed attachment, and the wait starts at the first event
+    /// `FailedAttachVolume`. The wait is never stuck while a pod on the other node uses the volume.
     ///
-    /// A failing NodeUnstageVolume causes no event, and shows only as this wait. If the new pod has
-    /// already waited a minute for the previous pod, the seconds until the detachment begins are
-    /// reported as stuck.
+    /// A failing NodeUnstageVolume on the other node causes no event, and shows only as this wait.
+    /// A healthy move to another node can be reported as stuck for a few seconds. This happens if
+    /// the new pod has already waited a minute when the old pod disappears, and lasts until the
+    /// detachment begins.
     Attach,
     /// A volume waits for ControllerUnpublishVolume. The wait starts when the VolumeAttachment is
     /// deleted.
@@ -96,8 +106,8 @@ pub enum Operation {
     /// pod.
     ///
     /// The wait is stuck after a minute only in three cases: the scheduler reports too little
-    /// storage, the scheduler reports only a missing driver, or Kubernetes will not request a
-    /// volume, as for a pod with a `nodeName`.
+    /// storage, the scheduler reports only a missing driver, or Kubernetes will never pass the PVC
+    /// to the provisioner, as for a pod with a `nodeName`.
     Schedule,
     /// A PVC waits for a volume populator. The wait is never stuck, because the populator is not
     /// part of the driver.
@@ -109,27 +119,30 @@ pub enum Operation {
     /// `FailedMount` or `FailedMapVolume`. It also covers inline volumes, and mounts after a
     /// reboot.
     ///
-    /// Within the first minute, the wait is stuck only from the driver's third error. It is not
-    /// stuck if the volume's errors ended five minutes before the errors of another volume.
+    /// The wait is stuck after a minute, or as soon as the driver has returned three errors. If the
+    /// errors of this volume have stopped, while errors of the pod's other volumes continued for
+    /// five more minutes, the volume is assumed to be mounted, and the wait is not stuck.
     Mount,
     /// A deleted pod whose containers have terminated waits for NodeUnpublishVolume. The wait
     /// starts at the end of the pod's grace period.
     ///
-    /// The wait is listed only when it is stuck, and then for all CSI volumes of the pod.
+    /// The wait is listed only after a minute. It is then listed for all CSI volumes of the pod,
+    /// because nothing shows which volume is still mounted.
     Unmount,
     /// A PV waits for DeleteVolume, or for the driver's controllers to remove a finalizer. The wait
     /// starts when the PV is released or deleted.
     ///
-    /// A deleted PVC has this wait until its clones are created.
+    /// A deleted PVC also has this wait while it is the source of unfinished clones.
     Delete,
     /// A PV waits for a node that its `nodeAffinity` requires, and that is deleted or not ready.
     ///
     /// The wait is stuck at once if a pod waits and the PV needs one particular node. It is never
     /// stuck if the PV needs an area such as a zone, because an autoscaler can add a node there.
     ///
-    /// A topology key identifies one node if it is `kubernetes.io/hostname`. Any other key must
-    /// have a different value on each node. In addition, more than six nodes must have the key, or
-    /// on some node its value must be the node's name, host name or CSI node ID.
+    /// A PV counts as needing one particular node if its affinity uses `kubernetes.io/hostname`, or
+    /// another label that has a different value on each node. To rule out a zone label, that other
+    /// label must be on more than six nodes, or must have a node's name, host name or CSI node ID
+    /// as a value.
     Node,
     /// A snapshot or group snapshot waits to become ready to use. The wait starts when its
     /// VolumeSnapshotContent is created. After the storage has taken the snapshot, the wait is
@@ -155,34 +168,39 @@ pub enum Operation {
     Use,
 }
 
-/// A waiting object, together with the data that is needed to decide whether the object is stuck.
+/// An entry of the status report for an object that waits for an operation, together with the data
+/// that decides whether the object is reported as stuck.
 pub(super) struct ObservedWait {
     /// The name of the driver that the object waits for. It is empty while the driver is unknown.
     pub(super) driver: String,
-    /// The UID of the object whose events explain the wait. It is empty if no events apply.
+    /// The UID of the object whose events can explain why the operation has not finished. It is
+    /// empty if no events apply.
     pub(super) object_uid: String,
     pub(super) stuck_after: StuckAfter,
-    /// The entry for the report. Its field `stuck` is set only after all data has been read.
+    /// The description of the waiting object that the status report shows. Its field `stuck` is set
+    /// only after all data has been read.
     pub(super) waiting: Waiting,
 }
 
-/// The rule that says when a wait counts as stuck. A greater value becomes stuck sooner.
+/// When the status report shows an unfinished operation as stuck. The variants are ordered from
+/// "never" to "immediately".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StuckAfter {
-    /// The wait is never stuck, because the driver does not cause it, or because its duration
-    /// depends on the amount of data.
+    /// The operation is never reported as stuck, because the driver does not cause the delay, or
+    /// because the duration depends on the amount of data.
     Never,
-    /// The wait is for the kubelet, which acts only while a pod runs with the volume. The wait is
-    /// not stuck unless such a pod is found later.
+    /// The kubelet has to finish the operation, and does that only while a pod runs with the
+    /// volume. The operation is reported as stuck only if a running pod with the volume is found.
     WhileInUse,
-    /// The wait is stuck when it has lasted for more than a minute.
+    /// The operation is reported as stuck when it has lasted for more than a minute.
     OneMinute,
-    /// The wait is stuck regardless of its duration, because it has an error.
+    /// The operation is reported as stuck regardless of its duration, because it has an error.
     Immediately,
 }
 
 impl ObservedWait {
-    /// Creates a wait that becomes stuck after a minute, and has no start time, pod or reason yet.
+    /// Creates the status report's entry for an object that waits for `operation`. The entry counts
+    /// as stuck after a minute, and has no start time, pod or reason yet.
     pub(super) fn new(driver: &str, operation: Operation, name: String, object_uid: &str) -> Self {
         let waiting = Waiting {
             name,
@@ -201,7 +219,7 @@ impl ObservedWait {
         }
     }
 
-    /// Sets the time at which the wait began.
+    /// Sets the time since which the object has been waiting for its operation.
     pub(super) fn since(mut self, time: Option<Timestamp>) -> Self {
         self.waiting.since = time;
         self
@@ -214,22 +232,25 @@ impl ObservedWait {
         self
     }
 
-    /// Sets the reason that the report shows for the wait, and the rule for when it becomes stuck.
+    /// Sets the explanation that the status report shows for the unfinished operation, and when the
+    /// operation counts as stuck.
     pub(super) fn with_reason(mut self, stuck_after: StuckAfter, reason: &str) -> Self {
         self.stuck_after = stuck_after;
         reason.clone_into(&mut self.waiting.reason);
         self
     }
 
-    /// Makes an error message the reason of the wait, and decides from the message's text whether
-    /// the wait is stuck immediately. Changes nothing if `error` is `None`.
+    /// Sets an error message as the explanation of the unfinished operation. Unless the text shows
+    /// that the error is transient, the operation counts as stuck immediately. Changes nothing if
+    /// `error` is `None`.
     pub(super) fn with_error(self, error: Option<&str>) -> Self {
         let Some(error) = error else { return self };
         self.with_cause(guess_cause(error), error)
     }
 
-    /// Makes an error message the reason of the wait, and decides from the error's cause and gRPC
-    /// code whether the wait is stuck immediately.
+    /// Sets an error message as the explanation of the unfinished operation. The operation counts
+    /// as stuck immediately, unless `cause` or the gRPC code in the message shows that the error is
+    /// transient.
     fn with_cause(self, cause: FailureCause, error: &str) -> Self {
         let has_any_code = |codes: &[&str]| codes.iter().any(|code| error.contains(code));
         let is_deletion = self.waiting.operation == Operation::Delete;
@@ -245,7 +266,8 @@ impl ObservedWait {
         self.with_reason(stuck_after, error)
     }
 
-    /// Completes the wait's reason and start time from the events of the waiting object.
+    /// Uses the events of the waiting object to fill in why its operation has not finished, and
+    /// since when.
     ///
     /// An error in the object itself takes precedence over the events.
     pub(super) fn with_events(mut self, events: &[AggregatedEvent]) -> Self {
@@ -291,8 +313,8 @@ impl ObservedWait {
     }
 }
 
-/// Returns the reasons of the Kubernetes events that report the progress or failure of an
-/// operation.
+/// Returns the values of `reason` in the Kubernetes events that report the progress or failure of
+/// an operation.
 pub(super) fn event_reasons(operation: Operation) -> &'static [&'static str] {
     use Operation::*;
     match operation {
@@ -311,8 +333,9 @@ pub(super) fn event_reasons(operation: Operation) -> &'static [&'static str] {
 
 /// Derives the cause of an error from its text, for errors that come without a [`FailureCause`].
 ///
-/// Some of the texts here come from older releases of our controllers, and must not be changed.
-/// Current controllers set a [`FailureCause`], so their messages can be reworded freely.
+/// Some of the texts that this function searches for come from older releases of our controllers,
+/// and must not be changed. Current controllers set a [`FailureCause`], so their messages can be
+/// reworded freely.
 fn guess_cause(error: &str) -> FailureCause {
     // The patterns have the last words of the message, in reverse order.
     let last_words: Vec<_> = error.rsplitn(6, ' ').collect();
@@ -359,8 +382,9 @@ mod tests {
         }
     }
 
-    /// Returns the first second, counted from 100, at which a wait with these events is stuck, and
-    /// the reason of the wait.
+    /// Simulates an operation that began at the second `since` and has these events. Returns the
+    /// first second, from second 100 on, at which the operation is reported as stuck, and the
+    /// explanation that the report shows.
     fn stuck_second_and_reason(
         operation: Operation,
         since: Option<i64>,

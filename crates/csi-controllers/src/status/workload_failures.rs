@@ -14,7 +14,8 @@ use super::driver_workloads::DriverWorkload;
 use super::events::latest_warning;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata};
 
-/// The largest number of different pod statuses that are explained for one workload.
+/// The largest number of different pod statuses, such as `CrashLoopBackOff`, for which the report
+/// explains the cause, per DaemonSet, Deployment or StatefulSet.
 const MAX_EXPLAINED_STATUSES: usize = 8;
 /// The reasons that the kubelet gives for a waiting container whose image it cannot get.
 const IMAGE_FAILURE_REASONS: [&str; 5] = [
@@ -98,14 +99,16 @@ struct PodFailure {
 /// The reason why one container does not run.
 struct ContainerFailure {
     kind: ContainerFailureKind,
-    /// The description for the report, which continues the sentence "container NAME ...".
+    /// The description of the failure, such as "crashes with exit code 1". The report prints it
+    /// after "container NAME".
     description: String,
 }
 
 /// The kind of failure that keeps a container from running.
 ///
-/// If several containers of a pod fail, the report shows the kind that comes first here. The later
-/// kinds are often only consequences: the upstream sidecars exit while the driver is unreachable.
+/// If several containers of a pod fail, the report shows the failure whose variant is declared
+/// first. The later variants are often only consequences: for example, the upstream sidecars exit
+/// while the driver is unreachable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ContainerFailureKind {
     /// The kubelet cannot get the container's image.
@@ -169,7 +172,8 @@ async fn pod_creation_error(
     Ok(workload.replica_failure.clone())
 }
 
-/// Reads a workload's pods as a table, and groups the unready pods by their status.
+/// Reads a workload's pods as the table that `kubectl get pods` prints, and groups the unready pods
+/// by their status.
 async fn group_unready_pods(
     reader: &ClusterReader,
     workload: &DriverWorkload,
@@ -240,8 +244,9 @@ impl PartialWorkloadPod {
         })
     }
 
-    /// Returns a failure if the pod is unschedulable, is older than a minute, and is not only a
-    /// spare replica.
+    /// Returns a failure if the pod is unschedulable and older than a minute. An extra replica of a
+    /// Deployment or StatefulSet does not count if another replica is ready and no update is
+    /// pending.
     fn scheduling_failure(&self, workload: &DriverWorkload, now: Timestamp) -> Option<PodFailure> {
         let mut conditions = self.status.conditions.iter();
         let unschedulable = conditions.find(|condition| condition.reason == "Unschedulable")?;

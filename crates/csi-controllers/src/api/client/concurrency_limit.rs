@@ -7,10 +7,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::rate_limit::RateLimiter;
 
-/// How long a request can occupy a slot of the [`ConcurrencyLimiter`].
+/// The longest time for which one request counts towards a client's limit of concurrent requests.
 ///
-/// A slower request continues without a slot, so that a webhook that hangs for some objects delays
-/// only the workers of those objects. The number of workers limits the number of slow requests.
+/// A slower request continues, but lets the next request start. An admission webhook that hangs for
+/// some objects therefore does not block the requests for other objects. The number of workers
+/// still limits the number of slow requests.
 const MAX_SLOT_TIME: Duration = Duration::from_secs(1);
 
 /// Limits how many requests of one client run at the same time. Each running request occupies one
@@ -25,7 +26,7 @@ impl ConcurrencyLimiter {
         Self { free_slots: Semaphore::new(max_concurrent_requests), rate_limiter }
     }
 
-    /// Waits for a free slot and for the rate limit, and then runs `request`.
+    /// Runs `request` as soon as both the limit of concurrent requests and the rate limit allow it.
     pub(super) async fn run<T>(&self, mut request: impl Future<Output = T> + Unpin) -> T {
         let retry_lock = match &self.rate_limiter {
             Some(rate_limiter) => rate_limiter.wait_for_earlier_retries().await,

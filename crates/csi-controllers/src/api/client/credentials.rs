@@ -1,9 +1,10 @@
 //! Keeps the token and the client certificate for the API server up to date.
 //!
-//! The credentials come from the kubeconfig and its files, or from a login plugin. The result of
-//! the latest attempt to load them is cached, even if the attempt failed. A request loads the
-//! credentials again if they have expired, if the server has rejected them, or if the attempt
-//! failed. Only one attempt runs at a time, and attempts are at least [`MIN_LIFETIME`] apart.
+//! The credentials come from the kubeconfig and its files, or from a login plugin (the kubeconfig's
+//! `exec` command). The result of the latest attempt to load them is cached, even if the attempt
+//! failed. A request loads the credentials again if they have expired, if the server has rejected
+//! them, or if the attempt failed. Only one attempt runs at a time, and attempts are at least
+//! [`MIN_LIFETIME`] apart.
 
 mod exec_plugin;
 
@@ -28,23 +29,24 @@ use super::tls::parse_client_certificate;
 /// The size limit in MiB of a kubeconfig, of each file that a kubeconfig references, and of a login
 /// plugin's output.
 pub(super) const MAX_CONFIG_FILE_MIB: u32 = 16;
-/// How long credentials from files are used before the files are read again.
+/// How long API server credentials from files are used before the files are read again.
 const FILE_LIFETIME: Duration = Duration::from_secs(60);
-/// How long the result of a login attempt is reused in any case, even after a failure or a
-/// rejection. A burst of requests therefore causes only one login.
+/// The shortest time between two attempts to load the API server credentials. Until this time has
+/// passed, requests reuse the last result, even if that result is an error or was rejected. Many
+/// simultaneous requests therefore cause only one login.
 const MIN_LIFETIME: Duration = Duration::from_secs(2);
 /// How long before its expiry a token is renewed, so that the token does not expire on the way to
 /// the server.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
-/// The default time after which a login plugin is killed.
+/// The default time after which a kubeconfig's login plugin (`exec`) is killed.
 const LOGIN_PLUGIN_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Loads the credentials of a kubeconfig's user, caches them, and renews them when needed.
 pub(super) struct CredentialsProvider {
     user: AuthInfo,
     crypto_provider: Arc<CryptoProvider>,
-    /// The cached result of the latest login, or `None` before a login plugin has run. The lock is
-    /// held during a login.
+    /// The result of the latest attempt to load the credentials, or `None` before the first run of
+    /// the kubeconfig's login plugin. The mutex stays locked during an attempt.
     latest_attempt: Arc<Mutex<Option<LoginAttempt>>>,
 }
 
@@ -86,8 +88,9 @@ impl CredentialsProvider {
         Ok(Self { user, crypto_provider, latest_attempt: Arc::new(Mutex::new(first_attempt)) })
     }
 
-    /// Returns the current credentials, and first renews them if needed. A login plugin is killed
-    /// after the given timeout, or by default after [`LOGIN_PLUGIN_TIMEOUT`].
+    /// Returns the current credentials, and first renews them if needed. If that runs the
+    /// kubeconfig's login plugin, the plugin is killed after `plugin_timeout`, or by default after
+    /// [`LOGIN_PLUGIN_TIMEOUT`].
     pub(super) async fn credentials(
         &self,
         plugin_timeout: Option<Duration>,
@@ -185,7 +188,8 @@ impl LoginAttempt {
         Self { finished_at: Instant::now(), result }
     }
 
-    /// Whether the result of this attempt can still be used without a new login.
+    /// Whether requests can still use the result of this attempt to load the credentials. If not,
+    /// the credentials have to be loaded again.
     fn is_reusable(&self) -> bool {
         let age = self.finished_at.elapsed();
         if age < MIN_LIFETIME {
@@ -197,8 +201,9 @@ impl LoginAttempt {
     }
 }
 
-/// Reads a kubeconfig value that is either inline as Base64 (`KEY-data`) or in a file (`KEY`). The
-/// inline value takes precedence. Returns `None` if neither is set.
+/// Reads a kubeconfig value that is either inline as Base64 (`KEY-data`) or in a file (`KEY`).
+/// `key` is the name of the setting, for error messages. The inline value takes precedence. Returns
+/// `None` if neither is set.
 pub(super) fn read_data_or_file(
     data: Option<&str>,
     file: Option<&str>,

@@ -28,8 +28,8 @@ impl ConnectError {
 
     /// Converts an error of the HTTP client or of TLS into a readable message.
     ///
-    /// The original error is not kept as the source, because kube would mistake an unexpected EOF
-    /// for the end of a watch, and would log the error.
+    /// The original error is not kept as the `source`. If it were, kube would log that error, and
+    /// would mistake an unexpected EOF for the regular end of a watch.
     pub(super) fn from_error(error: &(dyn StdError + 'static)) -> Self {
         let mut causes =
             successors(Some(error), |&cause| match cause.downcast_ref::<io::Error>() {

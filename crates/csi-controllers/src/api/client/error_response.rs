@@ -1,8 +1,9 @@
 //! Distinguishes the API server's own errors from the errors of a gateway or proxy.
 //!
-//! Callers act on some status codes: 404 ends the work on an object, and 403 turns an optional
-//! feature off. Callers therefore get these codes only if the API server has sent them. The body of
-//! any other sender is always replaced, because kube would log that body.
+//! The controllers act on some status codes: after 404 they stop reconciling an object, and after
+//! 403 they turn an optional feature off. The controllers therefore get these codes only if the API
+//! server has sent them. An error body from any other sender is always replaced, because kube would
+//! log that body.
 
 use http::StatusCode;
 use serde::Deserialize;
@@ -10,16 +11,19 @@ use serde_json::json;
 
 use crate::api::missing_api;
 
-/// The HTTP status codes from which callers draw conclusions about an object or an RBAC permission.
+/// The HTTP status codes that the controllers take as a fact about an object or an RBAC permission,
+/// such as "the object does not exist". If a proxy sends one of these codes, the code is replaced
+/// by 502.
 const CODES_THAT_CALLERS_ACT_ON: [StatusCode; 4] =
     [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND, StatusCode::CONFLICT, StatusCode::GONE];
 
-/// The decision whether an error response reaches the caller unchanged.
+/// Whether the HTTP client passes an error response on unchanged, or replaces the response because
+/// it may come from a proxy.
 #[derive(Debug, PartialEq)]
 pub(super) enum ErrorResponse {
     /// The response is a Status object from the API server, and stays unchanged.
     FromApiServer,
-    /// The caller gets this status code and this body instead of the original response.
+    /// The HTTP client returns this status code and this body instead of the original response.
     Replaced(StatusCode, String),
 }
 
@@ -39,8 +43,9 @@ struct StatusDetails {
 }
 
 impl ErrorResponse {
-    /// Decides whether an error response stays unchanged or is replaced. `path` is the path of the
-    /// request, without the prefix from the server's URL.
+    /// Decides whether an HTTP error response is a Status from the API server and stays unchanged,
+    /// or has to be replaced, like a proxy's error page. `path` is the path of the request, without
+    /// any path prefix that the server's URL has.
     pub(super) fn classify(code: StatusCode, path: &str, body: &[u8]) -> Self {
         let status = serde_json::from_slice::<StatusBody>(body).ok();
         let status = status.filter(|status| status.kind == "Status" && status.code == code);

@@ -59,7 +59,8 @@ pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config
 
 /// Reads and merges several kubeconfigs. Returns `None` if none of the files exists.
 ///
-/// If several files define the same name or a current context, the first file takes precedence.
+/// If several files define a cluster, user or context with the same name, or set the current
+/// context, the first file takes precedence.
 fn read_and_merge_kubeconfigs(
     files: &[PathBuf],
     may_be_missing: bool,
@@ -108,8 +109,8 @@ fn read_unicode_file(file: &Path) -> io::Result<String> {
     text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "expected UTF-8 or UTF-16"))
 }
 
-/// Resolves the paths in a kubeconfig against the kubeconfig's `directory`, and unsets empty
-/// values, as client-go does.
+/// Makes the relative file paths in a kubeconfig start at `directory`, which contains the
+/// kubeconfig, and replaces empty strings with `None`. client-go does the same.
 fn normalize_kubeconfig(kubeconfig: &mut Kubeconfig, directory: &Path) {
     let resolve = |path: &mut Option<String>| {
         let non_empty_path = path.take().filter(|path| !path.is_empty());

@@ -12,7 +12,7 @@ use tokio::time::{Sleep, sleep};
 use super::error::ConnectError;
 use crate::api::error::format_with_causes;
 
-/// The size limit of a response, and of one event of a watch.
+/// The size limit of a response from the API server, and of one event of a watch.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const TOO_LARGE_MESSAGE: &str = "the response is larger than 64 MiB";
 
@@ -24,10 +24,10 @@ pub(crate) fn is_response_too_large(error: &kube::Error) -> bool {
 /// How long a response body may send no data, and what happens after that time.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum IdleTimeout {
-    /// The body returns an error.
+    /// After this time without data, reading the response body fails with an error.
     Fails(Duration),
-    /// The body ends without an error. The connection may still work, but the client cannot know
-    /// that.
+    /// After this time without data, the response body ends without an error, because the
+    /// connection may be healthy and merely idle.
     Ends(Duration),
 }
 
@@ -35,12 +35,14 @@ pub(super) enum IdleTimeout {
 pub(super) struct LimitedBody {
     /// The body that is being received, or `None` after the body has ended or failed.
     body: Option<Incoming>,
-    /// The bytes to return after `body` has ended. See [`Self::set_buffered`].
+    /// A response body that was already read into memory, and that the next read returns. See
+    /// [`Self::set_buffered`].
     buffered: Option<Bytes>,
     idle_timeout: IdleTimeout,
     /// Whether this is the body of a watch, where the size limit applies to each line separately.
     is_watch: bool,
-    /// The number of bytes received so far. In a watch, only the current line counts.
+    /// The number of bytes of the response received so far, for the size limit. In a watch, the
+    /// count restarts at each line.
     received_bytes: usize,
     /// The timer for the idle timeout. The timer runs only while the reader waits for data.
     idle_timer: Option<Pin<Box<Sleep>>>,
@@ -67,12 +69,14 @@ impl LimitedBody {
         Ok(bytes)
     }
 
-    /// Sets the bytes that the next reader gets, after [`Self::read_to_end`] has consumed the body.
+    /// Stores `bytes` as the content of this body, so that the body can be read again after
+    /// [`Self::read_to_end`] has consumed it.
     pub(super) fn set_buffered(&mut self, bytes: Vec<u8>) {
         self.buffered = Some(bytes.into());
     }
 
-    /// Adds a frame to the received size, and fails if the size exceeds the limit.
+    /// Counts the bytes of a frame of the response body, and fails if the total exceeds
+    /// [`MAX_RESPONSE_BYTES`].
     fn check_size(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, ConnectError> {
         let data = frame.data_ref().map_or(&[][..], |data| data);
         if self.is_watch
@@ -124,8 +128,8 @@ impl Body for LimitedBody {
     }
 }
 
-/// Converts an error in a response body into "connection lost". The original message is unclear:
-/// after a ping times out, h2 reports only a broken pipe.
+/// Puts "connection lost" in front of an error that occurred while a response body was read. The
+/// original message alone is unclear: after an HTTP/2 ping times out, it says only "broken pipe".
 fn connection_lost_error(error: hyper::Error) -> ConnectError {
     ConnectError(format!(
         "connection lost: {}",

@@ -1,8 +1,10 @@
-//! Provides the mutex for work that makes API requests while other objects wait for it.
+//! Provides a mutex that a task can hold while it makes API requests, without delaying other tasks
+//! for long.
 //!
-//! Under a rate limit, the requests of a retry wait behind all other retries. If a retry waited
-//! there while it held a mutex, a healthy object that needs the mutex would wait just as long. So
-//! the holder of a [`PriorityMutex`] does not count as a retry.
+//! A *retry* is a task that reconciles an object whose last attempt has failed. Under a rate limit,
+//! the requests of a retry wait behind all other retries. If a retry held a mutex during that wait,
+//! each task that needs the mutex would wait just as long. So the holder of a [`PriorityMutex`]
+//! does not count as a retry.
 
 use std::ops::{Deref, DerefMut};
 
@@ -10,12 +12,14 @@ use tokio::sync::{Mutex, MutexGuard, TryLockError};
 
 use super::rate_limit::RetryFlagSuspension;
 
-/// An async mutex whose holder makes API requests with the priority of a healthy object.
+/// An async mutex that gives the API requests of its holder the normal priority in the rate
+/// limiter. Without this, a task that retries a failed object has a low priority, and would keep
+/// the mutex for a long time.
 #[derive(Default)]
 pub(crate) struct PriorityMutex<T>(Mutex<T>);
 
 /// The access to the value in a [`PriorityMutex`]. Dropping the guard unlocks the mutex, and
-/// restores the task's earlier priority.
+/// restores the priority that the task's API requests had before in the rate limiter.
 pub(crate) struct PriorityGuard<'a, T> {
     guard: MutexGuard<'a, T>,
     _suspension: RetryFlagSuspension,

@@ -67,8 +67,8 @@ impl ApiServerProxy {
     }
 }
 
-/// Whether a host is reached without the proxy, because the host is local or matches the `no_proxy`
-/// list.
+/// Whether the proxy is skipped for a host. That is the case for `localhost`, for a loopback
+/// address, and for a host that matches the `no_proxy` list.
 fn bypasses_proxy(host: &str, port: u16, no_proxy: &str) -> bool {
     let host = host.trim_matches(['[', ']']).to_lowercase();
     let is_loopback = parse_ip_address(&host).is_some_and(|address| address.is_loopback());

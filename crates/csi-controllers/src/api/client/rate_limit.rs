@@ -1,9 +1,9 @@
 //! Limits the rate of requests to the API server.
 //!
-//! Requests for Leases and watches are never limited. The retries of all failing objects wait for
-//! one lock, and only the retry that holds the lock competes for a token. A healthy object
-//! therefore never waits for more than one retry, and the limit still holds for all requests
-//! together.
+//! Requests for Leases and watches are never limited. A *retry* is a task that reconciles an object
+//! whose last attempt has failed. All retries wait for one lock, and only the retry that holds the
+//! lock competes for a token of the token bucket. Any other request therefore waits for at most one
+//! retry, and the limit still holds for all requests together.
 
 use std::cell::Cell;
 use std::num::NonZeroU32;
@@ -15,11 +15,12 @@ use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio::time::Instant;
 
 tokio::task_local! {
-    /// Whether this task works on an object whose last attempt has failed.
+    /// Whether this task reconciles an object whose last attempt has failed.
     static IS_RETRY: Cell<bool>;
 }
 
-/// Runs `work`, and tells the [`RateLimiter`] whether the requests of `work` belong to a retry.
+/// Runs the future `work`. If `is_retry` is true, the [`RateLimiter`] gives the API requests of
+/// `work` a low priority, because they are for an object that has failed before.
 pub(crate) fn with_retry_flag<F: Future>(
     is_retry: bool,
     work: F,
@@ -27,8 +28,8 @@ pub(crate) fn with_retry_flag<F: Future>(
     IS_RETRY.scope(Cell::new(is_retry), work)
 }
 
-/// A guard that keeps the requests of the current task from counting as a retry, until the guard is
-/// dropped.
+/// A guard that gives the current task's API requests the normal priority in the rate limiter until
+/// the guard is dropped, even if the task retries a failed object.
 pub(super) struct RetryFlagSuspension {
     was_retry: bool,
 }
@@ -50,14 +51,15 @@ impl Drop for RetryFlagSuspension {
 /// A token bucket that limits the rate of requests. Clones share the tokens.
 #[derive(Clone, Debug)]
 pub(crate) struct RateLimiter {
-    /// The time in which the bucket gains one token.
+    /// The time in which the rate limiter's token bucket gains one token.
     token_interval: Duration,
-    /// The number of tokens in a full bucket.
+    /// The size of the token bucket: how many requests can start at once without a delay.
     burst: u32,
-    /// The time at which the bucket is full again.
+    /// The time at which the rate limiter's token bucket will be full again, if no further request
+    /// takes a token.
     full_at: Arc<Mutex<Instant>>,
-    /// The lock that a retry holds while it waits for a token, so that only one retry waits at a
-    /// time.
+    /// The lock that a request for a previously failed object holds while it waits for the rate
+    /// limit. Only one of these requests competes with the other requests at a time.
     retry_lock: Arc<AsyncMutex<()>>,
 }
 
@@ -71,15 +73,17 @@ impl RateLimiter {
         Some(Self { token_interval, burst: burst.get(), full_at, retry_lock: Arc::default() })
     }
 
-    /// Waits for the retry lock and returns its guard, if the current task is a retry. Returns
-    /// `None` immediately for all other tasks.
+    /// Makes a task that retries a failed object wait until the earlier retries have passed the
+    /// rate limit. Later retries then wait until the returned guard is dropped.
+    ///
+    /// Returns `None` immediately if the current task is not a retry.
     pub(super) async fn wait_for_earlier_retries(&self) -> Option<MutexGuard<'_, ()>> {
         let is_retry = IS_RETRY.try_with(Cell::get).unwrap_or(false);
         if is_retry { Some(self.retry_lock.lock().await) } else { None }
     }
 
-    /// Reserves one token, and returns how long the request has to wait until that token is
-    /// available.
+    /// Reserves one token of the rate limiter's token bucket for a request, and returns how long
+    /// the request has to wait until that token is available.
     pub(super) fn reserve_token(&self, now: Instant) -> Duration {
         let mut full_at = self.full_at.lock();
         *full_at = now.max(*full_at) + self.token_interval;

@@ -77,7 +77,7 @@ impl TlsSettings {
         Arc::clone(self.config.crypto_provider())
     }
 
-    /// Returns a copy of these settings that presents the given client certificate.
+    /// Returns a copy of these TLS settings that presents the given client certificate.
     pub(super) fn with_client_certificate(&self, certificate: Option<Arc<CertifiedKey>>) -> Self {
         let mut tls = self.clone();
         if let Some(certificate) = certificate {
@@ -184,8 +184,9 @@ fn build_root_store(
     Ok(store)
 }
 
-/// Verifies the server's certificate, and accepts a certificate without a known issuer if that
-/// certificate is itself trusted. Go has the same rule.
+/// Verifies the API server's certificate like the standard verifier, with one exception that Go
+/// also makes. If the server's certificate is itself in the list of trusted certificates, its
+/// issuer does not have to be known.
 #[derive(Debug)]
 struct TrustedCertificateVerifier {
     chain_verifier: Arc<WebPkiServerVerifier>,

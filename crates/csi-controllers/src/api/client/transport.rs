@@ -2,8 +2,8 @@
 //!
 //! TCP keepalive is not enough, because a load balancer acknowledges keepalives for a server that
 //! is gone. Ordinary requests use HTTP/1 and have timeouts. Watches can be idle for minutes, so
-//! they share one HTTP/2 connection with pings. If the server lacks HTTP/2, each watch requests an
-//! early end instead.
+//! they share one HTTP/2 connection with pings. If the server lacks HTTP/2, each watch request has
+//! a short timeout instead.
 //!
 //! A load balancer keeps a connection on one server, even if that server is unhealthy. Ordinary
 //! requests therefore get new connections after a server error or a long wait, and a watch without
@@ -41,26 +41,29 @@ const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an HTTP/2 connection can be idle before the client sends a ping.
 const PING_INTERVAL: Duration = Duration::from_secs(25);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a watch over HTTP/2 can be idle before the client ends the watch.
+/// How long a watch over HTTP/2 can receive no data before the client ends the watch.
 ///
-/// The server sends a bookmark every minute. Pings are not enough, because a proxy that responds to
-/// pings may have lost the server.
+/// A healthy API server sends a bookmark event every minute. HTTP/2 pings cannot replace this
+/// timeout, because a proxy responds to pings even after it has lost the API server.
 const HTTP2_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The query parameter that makes the server end a watch early. HTTP/1 needs this, because it has
-/// no pings. The server sends a bookmark shortly before the end.
+/// The query parameter that makes the API server end a watch over HTTP/1 after 35 s. HTTP/1 has no
+/// pings, so only this regular end shows that an idle connection still works. The server sends a
+/// bookmark event shortly before the end.
 const HTTP1_WATCH_TIMEOUT_PARAMETER: &str = "timeoutSeconds=35";
 /// How long a watch over HTTP/1 can be idle before the client stops waiting.
 const HTTP1_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
-/// The shortest time between two replacements of the HTTP/1 connections. The limit exists because a
-/// webhook can cause many server errors.
+/// The shortest time for which a client keeps its HTTP/1 connections before it replaces them after
+/// a server error. Without this limit, a failing admission webhook would cause constant reconnects.
 const MIN_POOL_LIFETIME: Duration = Duration::from_secs(2);
-/// How long a cancelled request must have waited for its response to cause new connections.
+/// If a request is cancelled after it has waited this long for its response, the server may be
+/// hanging, and all clients open new connections.
 const RECONNECT_AFTER_WAIT: Duration = Duration::from_secs(3);
-/// How many bytes of one watch can be buffered in memory. hyper's default is 2 MB.
+/// The HTTP/2 stream window, which is how many unread bytes of one watch can be buffered in memory.
+/// hyper's default is 2 MB.
 const HTTP2_WINDOW_BYTES: u32 = 64 * 1024;
 
-/// A connection to the API server or through a proxy. The connection to a proxy can have its own
-/// TLS.
+/// A TCP connection to the API server or to a proxy. The connection uses TLS at this layer only if
+/// it leads to an HTTPS proxy.
 type ServerOrProxyStream = MaybeHttpsStream<TokioIo<TcpStream>>;
 type BoxedConnector<S = ServerOrProxyStream> = BoxCloneSyncService<Uri, S, BoxError>;
 type ConnectionPool = legacy::Client<BoxedConnector<MaybeHttpsStream<ServerOrProxyStream>>, Body>;
@@ -68,13 +71,15 @@ type ConnectionPool = legacy::Client<BoxedConnector<MaybeHttpsStream<ServerOrPro
 /// The kind of requests that a client is created for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientPurpose {
-    /// Ordinary requests use HTTP/1, and only watches use the shared HTTP/2 connection.
+    /// The client is for all kinds of requests. Its watches share one HTTP/2 connection, and its
+    /// other requests use HTTP/1.
     Any,
-    /// All requests use the shared connection of the watches.
+    /// The client is for watches. It also sends its other requests over the HTTP/2 connection of
+    /// the watches, so that these requests can test that connection.
     Watches,
 }
 
-/// The lowest layer of a client, which owns the connections and sends the requests.
+/// The lowest layer of an API server client, which owns the connections and sends the requests.
 pub(super) struct HttpTransport {
     server: Arc<ApiServer>,
     purpose: ClientPurpose,
@@ -90,12 +95,14 @@ struct ConnectionPools {
     http1: ConnectionPool,
     http2: ConnectionPool,
     http1_created_at: Instant,
-    /// The value of the server's `reconnect_count` when `http1` was created.
+    /// How many reconnects had been requested when the HTTP/1 connection pool was created. If the
+    /// count in [`ApiServer`] is higher, the pool has to be replaced.
     http1_reconnect_count: u64,
 }
 
-/// Makes all clients reconnect if a request is cancelled after a long wait, for example by a
-/// timeout.
+/// A guard that exists while a request waits for its response. If the request is cancelled after a
+/// long wait, for example by a timeout, the guard makes all API server clients open new
+/// connections.
 struct ReconnectGuard<'a> {
     server: &'a ApiServer,
     /// The time when the request was sent, or `None` after the request has finished.
@@ -167,8 +174,9 @@ impl HttpTransport {
         Ok(response)
     }
 
-    /// Reads the body of an error response, and replaces the code and the body if they would
-    /// mislead the caller. See [`ErrorResponse`].
+    /// Replaces an HTTP error response that is not a Status from the API server. For example, a
+    /// proxy's 404 becomes 502, so that it does not look like a deleted object. See
+    /// [`ErrorResponse`].
     async fn replace_misleading_error(
         &self,
         uri: &Uri,
@@ -224,7 +232,7 @@ impl HttpTransport {
 }
 
 impl ConnectionPools {
-    /// Creates empty pools whose connections use the server's proxy and the given client
+    /// Creates empty connection pools whose connections use the server's proxy and the given client
     /// certificate.
     fn new(server: &ApiServer, certificate: Option<Arc<CertifiedKey>>) -> Self {
         let tls = server.tls.with_client_certificate(certificate.clone());
@@ -297,8 +305,8 @@ fn query_parameters(uri: &Uri) -> impl Iterator<Item = &str> {
     uri.query().unwrap_or_default().split('&')
 }
 
-/// Returns the URI of a watch with a timeout of at most 35 s, so that the server ends the watch
-/// before [`HTTP1_WATCH_IDLE_TIMEOUT`].
+/// Returns the URI of a watch request with its `timeoutSeconds` reduced to at most 35. The server
+/// then ends the watch before the client's [`HTTP1_WATCH_IDLE_TIMEOUT`] expires.
 fn with_short_watch_timeout(uri: &Uri) -> Option<Uri> {
     let is_long_timeout = |parameter: &str| {
         let seconds = parameter.strip_prefix("timeoutSeconds=");

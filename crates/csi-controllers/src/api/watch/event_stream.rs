@@ -18,11 +18,11 @@ use crate::api::parse::{self, WatchLine};
 pub(crate) struct WatchEventStream<K> {
     pub(super) is_http2: bool,
     body: BodyDataStream<Body>,
-    /// The bytes that were received from the server.
+    /// The received bytes of the watch response. Each line is one event.
     buffer: Vec<u8>,
     /// The index in `buffer` where the first unparsed line starts.
     line_start: usize,
-    /// The index in `buffer` where the search for the end of that line continues.
+    /// The index in `buffer` up to which the first unparsed line is known to contain no newline.
     search_start: usize,
     kind: PhantomData<fn() -> K>,
 }
@@ -81,8 +81,8 @@ impl<K: ApiObject> WatchEventStream<K> {
 impl<K: ApiObject> ParsedWatchEvent<K> {
     /// Parses one line of a watch response. An `ERROR` event becomes an error.
     ///
-    /// An object that cannot be parsed is skipped, but its deletion is still reported with a stub
-    /// object.
+    /// The event of an object that cannot be parsed is skipped, unless it is a deletion. A deletion
+    /// is reported with a placeholder object that has only the namespace, name and UID.
     fn parse(line: &[u8]) -> kube::Result<Self> {
         let line = str::from_utf8(line).map_err(|_| parse::unexpected_response_error())?;
         // Most lines are a change of a valid object, and need only this one pass of the parser.

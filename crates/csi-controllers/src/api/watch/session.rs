@@ -2,13 +2,14 @@
 //! changes.
 //!
 //! An API server that has lost etcd keeps its connections, responds to pings and accepts new
-//! watches, but sends no changes. Only a real read over the same connection detects this state. If
-//! that read fails, all watches move to a new connection, which a load balancer routes to a healthy
-//! server. If the read shows that etcd was restored from a backup, all watches read their objects
-//! again.
+//! watches, but sends no changes. Only a real read over the same connection, the *connection
+//! check*, detects this state. If that read fails, all watches move to a new connection, which a
+//! load balancer routes to a healthy server. If the read shows that etcd was restored from a
+//! backup, all watches read their objects again.
 //!
 //! The read does not detect an API server that reaches etcd while its watch cache is stalled. In
-//! that case, only the resync finds the missed work.
+//! that case, only the next *resync*, in which a watch reads all its objects again, finds the
+//! missed changes.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -25,34 +26,37 @@ use crate::api::client::ApiServer;
 use crate::api::error::ReconcileError;
 use crate::api::{objects, parse};
 
-/// The timeout of the read that checks the connection.
+/// The timeout of the read request that tests the watches' connection to the API server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// The time that each object adds to the shortest resync period. On average, the resyncs of one
-/// resource therefore read at most one page of objects in 10 s.
+/// A lower limit for the time between two resyncs, per watched object. A resync reads all objects
+/// again, so with this limit a watch reads on average at most 100 objects in 10 s.
 const RESYNC_TIME_PER_OBJECT: Duration = Duration::from_millis(100);
 
 /// How often a [`WatchSession`] checks its connection and restarts its watches. Longer intervals
 /// cause less load on the API server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WatchIntervals {
-    /// The time between two checks of the connection.
+    /// The time between two read requests that test the watches' connection to the API server.
     check_interval: Duration,
-    /// The time between two checks of the connection after a failure.
+    /// The time until the watches' connection to the API server is tested again after a failed
+    /// test.
     recheck_interval: Duration,
-    /// The time after which the server ends each watch request. A watch that stays open and idle
-    /// for longer is broken.
+    /// The `timeoutSeconds` of each watch request, after which the API server ends the request. A
+    /// request that stays open for longer without any data counts as broken.
     pub(super) watch_seconds: u32,
 }
 
 impl WatchIntervals {
-    /// The short intervals for a single process that manages the whole cluster.
+    /// The short intervals between connection tests and watch restarts, for a single process that
+    /// manages the whole cluster.
     pub(crate) const CLUSTER: Self = Self {
         check_interval: Duration::from_secs(5),
         recheck_interval: Duration::from_secs(2),
         watch_seconds: 30,
     };
-    /// The long intervals for a process that runs on each of possibly thousands of nodes.
+    /// The long intervals between connection tests and watch restarts, for a process that runs on
+    /// each of possibly thousands of nodes.
     pub(crate) const NODE: Self = Self {
         check_interval: Duration::from_secs(60),
         recheck_interval: Duration::from_secs(15),
@@ -68,26 +72,27 @@ pub(crate) struct WatchSession(Arc<SessionState>);
 struct SessionState {
     server: Arc<ApiServer>,
     intervals: WatchIntervals,
-    /// The client with the current connection. When the client is replaced, all watches restart
-    /// their requests.
+    /// The client that holds the watches' current connection to the API server. When the client is
+    /// replaced, all watches restart their requests.
     connection: watch::Sender<Client>,
-    /// The configured time between two resyncs. See [`WatchSession::resync_period`] for the
-    /// effective time.
+    /// The configured time between two resyncs, in which a watch reads all its objects again.
+    /// [`WatchSession::resync_period`] can return a longer time.
     resync_period: Duration,
     min_resync_interval: Mutex<Duration>,
     /// Signals to all watches that they have to read their objects again.
     relist_signal: watch::Sender<()>,
-    /// Wakes the connection check early, after a watch has failed.
+    /// Notified after a watch has failed, so that the connection to the API server is tested
+    /// earlier than planned.
     check_requested: Notify,
     /// The health of each registered watch.
     watch_health: Mutex<Vec<Weak<WatchHealth>>>,
 }
 
-/// Records whether one watch, or the connection check, currently works. The session includes this
-/// record in its checks until the record is dropped.
+/// Whether one watch currently works, and if not, why. The periodic test of the watches' connection
+/// has such a value too. The [`WatchSession`] monitors the watch until this value is dropped.
 pub(crate) struct WatchHealth {
-    /// The name of the watched resource, such as `persistentvolumes`, or `connection` for the
-    /// connection check.
+    /// The name of the watched resource, such as `persistentvolumes`, or the text `connection` if
+    /// this value belongs to the periodic test of the watches' connection.
     pub(crate) resource: String,
     /// Whether the controller cannot work without this watch.
     is_essential: bool,
@@ -98,17 +103,17 @@ pub(crate) struct WatchHealth {
 struct WatchHealthState {
     /// The current failure, or `None` while the watch works.
     failure: Option<WatchFailure>,
-    /// The URL path that a connection check can read for this resource, or `None` before the first
-    /// watch request.
+    /// The URL path of the watched resource that can be read to test the connection, or `None`
+    /// before the first watch request.
     path: Option<String>,
-    /// Whether the latest watch response used HTTP/2. A watch over HTTP/1 needs no connection
-    /// check, because it gets a new connection every 35 s.
+    /// Whether the latest watch response used HTTP/2. The connection of a watch over HTTP/1 does
+    /// not have to be tested, because that watch gets a new connection every 35 s.
     is_http2: bool,
     /// The latest resourceVersion that the watch has received.
     version: Option<u64>,
 }
 
-/// The resource that one connection check reads.
+/// The resource that is read to test the watches' connection to the API server.
 #[derive(Clone)]
 struct CheckTarget {
     path: String,
@@ -121,7 +126,7 @@ struct CheckTarget {
 pub(crate) struct WatchFailure {
     pub(crate) since: Instant,
     pub(crate) message: String,
-    /// Whether this failure prevents the controller from working.
+    /// Whether this failure of a watch prevents the controller from working.
     pub(crate) is_blocking: bool,
 }
 
@@ -143,7 +148,9 @@ impl WatchSession {
         }))
     }
 
-    /// Creates the health record for a watch of `resource`, and adds the record to this session.
+    /// Registers a watch of `resource` for monitoring, and returns the value in which the watch
+    /// records its failures. `is_essential` says whether the controller cannot work without the
+    /// watch.
     pub(crate) fn register_watch(&self, resource: &str, is_essential: bool) -> Arc<WatchHealth> {
         let state = Mutex::default();
         let watch_health =
@@ -152,20 +159,23 @@ impl WatchSession {
         watch_health
     }
 
-    /// Returns the health records of all running watches and of the connection check.
+    /// Returns the health of each running watch, and of the periodic test of their connection.
     pub(crate) fn health_of_watches(&self) -> Vec<Arc<WatchHealth>> {
         self.0.watch_health.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Sets the shortest time between two resyncs, which overrides a shorter configured period.
+    /// Sets a lower limit for the time between two resyncs, in which a watch reads all its objects
+    /// again. The limit also applies if `--resync-period` is shorter.
     pub(crate) fn set_min_resync_interval(&self, interval: Duration) {
         *self.0.min_resync_interval.lock() = interval;
     }
 
-    /// Checks the connection periodically, and reconnects if a check fails. The checks rotate
-    /// through the resources of the essential watches.
+    /// Periodically tests the watches' connection to the API server with a read request, and
+    /// reconnects if the read fails. Each test reads the next of the watched resources that the
+    /// controllers cannot work without.
     ///
-    /// In `csi_controller_watch_failing_seconds`, this check has the label `resource="connection"`.
+    /// The metric `csi_controller_watch_failing_seconds` shows failed tests with the label
+    /// `resource="connection"`.
     pub(crate) async fn keep_checking_connection(&self) -> Infallible {
         let connection_health = self.register_watch("connection", true);
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
@@ -202,7 +212,8 @@ impl WatchSession {
         self.0.intervals
     }
 
-    /// Returns a receiver for the client with the current connection.
+    /// Returns a receiver for the API server client that watches have to use. The client is
+    /// replaced at each reconnect.
     pub(super) fn subscribe_to_connection(&self) -> watch::Receiver<Client> {
         self.0.connection.subscribe()
     }
@@ -212,21 +223,23 @@ impl WatchSession {
         self.0.relist_signal.subscribe()
     }
 
-    /// Requests an early connection check after a watch has failed, if that watch is essential.
+    /// Requests an early test of the connection after a watch has failed. Does nothing if the
+    /// controller can work without that watch.
     pub(super) fn request_early_check(&self, watch_health: &WatchHealth) {
         if watch_health.is_essential {
             self.0.check_requested.notify_one();
         }
     }
 
-    /// Returns the time between two resyncs for a watch with this number of objects.
+    /// Returns how often a watch with `object_count` objects reads all its objects again. The
+    /// period is longer for many objects.
     pub(super) fn resync_period(&self, object_count: u32) -> Duration {
         let min_interval = *self.0.min_resync_interval.lock();
         self.0.resync_period.max(min_interval).max(RESYNC_TIME_PER_OBJECT * object_count)
     }
 
-    /// Checks the connection with a read that needs etcd. The read needs only the RBAC permission
-    /// to list.
+    /// Tests the connection with a list request that the API server has to serve from etcd.
+    /// `watch_version` is the latest resourceVersion that a watch has received.
     ///
     /// If etcd's resourceVersion is below `watch_version`, etcd was restored from a backup. All
     /// watches then read their objects again, because they would otherwise get no events until etcd
@@ -260,8 +273,9 @@ impl WatchSession {
         Ok(())
     }
 
-    /// Selects the resource that the next connection check reads, or returns `None` if no check is
-    /// needed.
+    /// Selects the watched resource that is read for the next test of the connection, or returns
+    /// `None` if no test is needed. `check_number` counts the tests, so that the resources take
+    /// turns.
     fn select_check_target(&self, check_number: usize) -> Option<CheckTarget> {
         let mut working = Vec::new();
         let mut failing = Vec::new();
@@ -307,8 +321,8 @@ impl WatchHealth {
         self.set_failure(start, error, is_blocking)
     }
 
-    /// Records a failure that does not prevent the controller from working. Returns whether the
-    /// error message differs from the previous message.
+    /// Records a failure of the watch that does not prevent the controller from working. Returns
+    /// whether the error message differs from the previous message.
     pub(super) fn record_non_blocking_failure(
         &self,
         start: Instant,
@@ -317,8 +331,9 @@ impl WatchHealth {
         self.set_failure(start, error, false)
     }
 
-    /// Stores a failure, and returns whether its message is new. A continued failure keeps its
-    /// start time, unless `is_blocking` has changed.
+    /// Stores a failure of the watch, and returns whether the message differs from the previous
+    /// message. If the watch was already failing, the earlier start time is kept, unless
+    /// `is_blocking` has changed.
     fn set_failure(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
         let mut state = self.state.lock();
         let message = error.to_string();
@@ -329,8 +344,9 @@ impl WatchHealth {
         is_new
     }
 
-    /// Resets the start time of a blocking failure, because a list is making progress. A list can
-    /// take a long time, and the controller already gets current objects during that time.
+    /// Records that a failing watch has received more objects of its list. The duration of the
+    /// failure restarts at zero, so that a slow list does not make the controller count as stuck.
+    /// The controller already gets current objects during the list.
     pub(super) fn record_list_progress(&self) {
         let mut state = self.state.lock();
         if let Some(failure) = &mut state.failure
@@ -340,7 +356,7 @@ impl WatchHealth {
         }
     }
 
-    /// Stores the URL path that connection checks can read for this resource.
+    /// Stores the URL path of the watched resource, which can be read to test the connection.
     pub(super) fn on_request(&self, path: &str) {
         self.state.lock().path.get_or_insert_with(|| path.to_owned());
     }

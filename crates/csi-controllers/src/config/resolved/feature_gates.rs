@@ -10,7 +10,8 @@ pub(crate) struct FeatureGates {
     /// Whether the controllers support VolumeAttributesClasses.
     pub(crate) attributes_classes: bool,
     pub(crate) group_snapshots: bool,
-    /// Whether a PV has a finalizer until its volume is deleted.
+    /// Whether the provisioner puts a finalizer on each PV, which keeps the PV until its volume is
+    /// deleted.
     pub(crate) pv_finalizer: bool,
     /// Whether an expanded PV keeps its old size in an annotation until the kubelet has expanded
     /// the filesystem.
@@ -22,8 +23,8 @@ pub(crate) struct FeatureGates {
 }
 
 impl FeatureGates {
-    /// Parses a list of `NAME=BOOL` entries. Returns the features, and a warning for each entry
-    /// that is ignored.
+    /// Parses the `NAME=BOOL` entries of `--feature-gates`. Returns the features, and a warning for
+    /// each entry that is ignored.
     pub(super) fn parse(gates: &[String]) -> (Self, Vec<String>) {
         let mut features = Self {
             topology: true,
@@ -43,7 +44,8 @@ impl FeatureGates {
         (features, warnings)
     }
 
-    /// Applies one `NAME=BOOL` entry, or returns the reason why the entry is ignored.
+    /// Applies one `NAME=BOOL` entry of `--feature-gates`, or returns the reason why the entry is
+    /// ignored.
     fn set(&mut self, gate: &str) -> Result<(), &'static str> {
         let (name, value) = gate.split_once('=').unwrap_or_default();
         let is_on = parse_go_bool(value.trim()).ok_or("expected NAME=true or NAME=false")?;

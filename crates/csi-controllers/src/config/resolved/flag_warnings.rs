@@ -4,8 +4,8 @@ use super::DeploymentMode;
 use crate::config::tuning_flags::FlagGroup::{self, Attacher, Capacity, Election, Placement};
 use crate::{Controller, Options, Settings};
 
-/// Returns a warning for each flag that was set but has no effect in this deployment, and for
-/// managing all volumes without leader election.
+/// Returns a warning for each flag that was set but has no effect with the other flags. Also warns
+/// if this process manages the volumes of the whole cluster without leader election.
 pub(super) fn collect_flag_warnings(
     deployment: DeploymentMode,
     options: &Options,

@@ -3,7 +3,8 @@
 //!
 //! A CSI method has an outage if its calls for at least three objects from at least two namespaces
 //! have failed or hung since the method's last success. Slow clones, restores and snapshots do not
-//! count. Neither do the failures of a single node that is missing or full.
+//! count. Neither do failed attachments to a single node that does not exist or has reached its
+//! volume limit.
 
 use std::collections::BTreeMap;
 
@@ -13,27 +14,29 @@ use tonic::Code;
 use crate::api::error::ReconcileError;
 use crate::api::health_report::Outage;
 
-/// How many objects must have failing calls before an outage is reported.
+/// How many objects, such as PVCs, must have failing driver calls before an outage of the storage
+/// backend is reported.
 const MIN_OBJECTS_FOR_OUTAGE: usize = 3;
-/// How long calls must keep failing before an outage is reported. Retries can succeed within this
-/// time.
+/// How long driver calls must keep failing before an outage of the storage backend is reported. A
+/// shorter failure may end with the next retry.
 const MIN_OUTAGE_DURATION: SignedDuration = SignedDuration::from_secs(20);
-/// How long a call can run before it counts as hanging. The call's own timeout is not enough,
-/// because some Helm charts set a timeout of hours.
+/// How long a driver call can run before it counts as hanging. The call's own timeout is not
+/// enough, because some Helm charts set a timeout of hours.
 const CALL_HANGS_AFTER: SignedDuration = SignedDuration::from_secs(120);
 
 /// The running and failed driver calls of all objects, and the last success of each CSI method.
 #[derive(Debug, Default)]
 pub(crate) struct CallHistory {
-    /// The time of the last successful call for each method that was ever called, or `None` if no
-    /// call has succeeded.
+    /// The time of the last successful call for each CSI method that was ever called, or `None` if
+    /// no call has succeeded.
     pub(crate) last_success: BTreeMap<&'static str, Option<Timestamp>>,
-    /// The objects whose latest call is running or has failed, by the ID of their `TrackedObject`.
+    /// The objects, such as PVCs, whose latest driver call is running or has failed. The key is the
+    /// `tracking_id` of the object.
     objects: BTreeMap<u64, ObjectCalls>,
 }
 
-/// The namespace, node and kind of a driver call, which decide whether its failure indicates an
-/// outage.
+/// The facts about a driver call that decide whether its failure points to an outage of the storage
+/// backend: the namespace, the node, and whether the call copies data.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CallContext {
     /// The namespace of the PVC or VolumeSnapshot. Failures in only one namespace are probably a
@@ -41,7 +44,8 @@ pub(super) struct CallContext {
     pub(super) namespace: String,
     /// The node that a volume is attached to or detached from.
     pub(super) node: Option<String>,
-    /// Whether the call copies data, and may therefore take any time.
+    /// Whether the driver call copies data, as for a clone, restore or snapshot. Such a call can be
+    /// very slow without being a failure.
     pub(super) copies_data: bool,
 }
 
@@ -58,14 +62,17 @@ struct ObjectCalls {
 /// A summary of the failed driver calls for one object.
 #[derive(Clone, Debug)]
 struct CallFailure {
-    /// The kind of the most informative error so far.
+    /// The kind of the error that says most about the cause, among the object's failed driver
+    /// calls.
     kind: CallErrorKind,
-    /// The message of the most informative error so far.
+    /// The message of the error that says most about the cause, among the object's failed driver
+    /// calls.
     message: String,
-    /// Whether the error has a gRPC code that CSI uses for a missing or full node.
+    /// Whether the error is NOT_FOUND or RESOURCE_EXHAUSTED. For an attachment, these codes can
+    /// mean that the node does not exist or has reached its volume limit.
     may_blame_node: bool,
-    /// Whether a call has timed out after the stored error, so that the cause may have changed
-    /// since.
+    /// Whether a later driver call has timed out after the error in `message`. If so, that error
+    /// may no longer be the cause.
     later_call_timed_out: bool,
     /// The time when the first failed call ended.
     first_time: Timestamp,
@@ -80,15 +87,15 @@ enum CallErrorKind {
     Busy,
     /// The driver has not responded before the timeout.
     NoResponse,
-    /// The driver has returned an error at the deadline.
+    /// The driver has responded with its own error when the call's timeout expired.
     Timeout,
-    /// The call has failed with any other error.
+    /// The driver call has failed with an error that is neither a timeout nor ABORTED.
     Other,
 }
 
 impl CallHistory {
-    /// Records the start of a call. The object's earlier failure is kept only if it belongs to the
-    /// same method.
+    /// Records the start of a driver call for an object. If the object has a recorded failure of
+    /// another CSI method, that failure is forgotten.
     pub(super) fn record_start(
         &mut self,
         tracking_id: u64,
@@ -116,8 +123,11 @@ impl CallHistory {
         self.forget_object(tracking_id);
     }
 
-    /// Records a failed call. If the call has timed out, and an earlier error of the object is more
-    /// informative, returns that earlier message.
+    /// Records a failed driver call for an object. `has_response` says whether the error comes from
+    /// the driver itself.
+    ///
+    /// Usually returns `None`. If the call has timed out, and an earlier error of the object says
+    /// more about the cause, returns the message of that earlier error.
     pub(super) fn record_failure(
         &mut self,
         tracking_id: u64,
@@ -161,8 +171,8 @@ impl CallHistory {
         self.objects.remove(&tracking_id);
     }
 
-    /// Returns the current outage of a CSI method, if there is one. The caller fills in the
-    /// `instance`.
+    /// Returns an [`Outage`] if the calls of a CSI method keep failing or hanging for several
+    /// objects. The field `instance` is left empty for the caller to fill in.
     pub(crate) fn outage(&self, method: &str, now: Timestamp) -> Option<Outage> {
         let last_success = *self.last_success.get(method)?;
         let mut contexts = Vec::new();
@@ -222,8 +232,8 @@ impl CallFailure {
 }
 
 impl ObjectCalls {
-    /// Returns the object's failure, if there is one. A hanging call counts as a failure from the
-    /// time when the call began, unless the call copies data.
+    /// Returns the failure of this object's driver calls, if there is one. A call that hangs counts
+    /// as failed from the time when it began, unless the call copies data, as a clone does.
     fn current_failure(&self, now: Timestamp) -> Option<CallFailure> {
         let hanging_since =
             self.running_since.filter(|began| now.duration_since(*began) >= CALL_HANGS_AFTER);
@@ -251,8 +261,9 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// Returns the call context of a test object. Every ten consecutive IDs share a namespace, and
-    /// the IDs from 100 on are clones.
+    /// Returns the [`CallContext`] for the test object with this ID. The IDs 0 to 9 share one
+    /// namespace, 10 to 19 the next, and so on. The calls for IDs from 100 on copy data, like
+    /// clones.
     fn call_context(tracking_id: u64) -> CallContext {
         CallContext {
             namespace: (tracking_id / 10).to_string(),
@@ -261,8 +272,9 @@ mod tests {
         }
     }
 
-    /// Returns the history after a series of calls, given as object ID and result. The first call
-    /// ends at second 1, and each further call ends one second later.
+    /// Returns a [`CallHistory`] that has recorded the given CreateVolume calls, each given as the
+    /// ID of an object and a gRPC code. The first call ends at second 1, and each further call ends
+    /// one second later.
     fn history_after_calls(calls: &[(u64, Code)]) -> CallHistory {
         let mut history = CallHistory::default();
         for (second, (tracking_id, code)) in (1..).zip(calls) {

@@ -21,18 +21,21 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use tokio::time::Instant;
 
-/// The Lease annotation that names the holder while the holder's driver is not ready. The holder
-/// keeps detaching volumes until a ready replica sets [`SUCCESSOR_ANNOTATION`].
+/// The Lease annotation in which the leader writes its identity while its driver is not ready. This
+/// offers the Lease to other replicas. The leader keeps the Lease, and still detaches volumes,
+/// until a replica with a ready driver sets [`SUCCESSOR_ANNOTATION`].
 const HOLDER_NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
-/// The Lease annotation in which a replica with a ready driver requests the Lease from a holder
-/// that is not ready.
+/// The Lease annotation in which a replica with a ready driver requests the Lease from a leader
+/// whose driver is not ready.
 const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
 
-/// The number of lease durations after which a holder that is not ready releases the Lease even
-/// without a successor.
+/// How long a leader whose driver is not ready keeps the Lease, as a multiple of the lease
+/// duration. After this time, the leader releases the Lease even if no other replica has requested
+/// it.
 ///
-/// The upstream sidecars never name themselves as a successor. After the release, they have one
-/// lease duration to take the Lease.
+/// The other replicas may run an upstream sidecar such as external-provisioner, which uses the same
+/// Lease but never requests it. After the release, that sidecar has one lease duration to take the
+/// Lease.
 const MAX_LEASE_DURATIONS_WHILE_NOT_READY: u32 = 4;
 
 /// What one replica remembers about a Lease between two reads.
@@ -45,11 +48,11 @@ pub(super) struct ElectionState {
     observed_renewal: Option<ObservedRenewal>,
     /// The time since which this replica has held the Lease with a driver that is not ready.
     not_ready_since: Option<Instant>,
-    /// Whether this replica has given up the Lease. A Lease that still names this replica then
-    /// counts as held by another replica.
+    /// Whether this replica has decided to release the Lease. If the release fails and the Lease
+    /// still names this replica, the replica does not renew the Lease, and lets it expire.
     has_resigned: bool,
-    /// Whether this replica waits before it takes a free Lease, because its controller was stuck
-    /// when it last led.
+    /// Whether this replica lets other replicas take a free Lease first. This is set if the replica
+    /// released the Lease because its controller could not use the API server.
     lets_others_lead_first: bool,
 }
 
@@ -65,11 +68,13 @@ struct ObservedRenewal {
 pub(super) enum LeaseAction {
     /// Leave the Lease unchanged.
     Wait,
-    /// Write the Lease with this replica as the successor, to request a handover from the holder.
+    /// Write an annotation to the Lease that asks the current leader to release the Lease for this
+    /// replica.
     RequestHandover,
     /// Write the Lease, to acquire or renew it.
     Hold,
-    /// Renew the Lease, and prepare to release it to another replica.
+    /// Renew the Lease for now, but finish the running driver calls and then release the Lease,
+    /// because this replica's driver is not ready.
     HandOver,
 }
 
@@ -166,7 +171,7 @@ impl ElectionState {
     }
 
     /// Modifies `lease` so that it is free for other replicas. Returns whether this replica was the
-    /// holder. If not, the caller must not write the Lease.
+    /// holder. If the result is `false`, the caller must not write the Lease.
     pub(super) fn release(&self, lease: &mut Lease) -> bool {
         let spec = lease.spec.get_or_insert_default();
         spec.lease_duration_seconds = Some(1);

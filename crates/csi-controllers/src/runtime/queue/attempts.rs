@@ -1,7 +1,8 @@
 //! Computes the backoff of one object, and decides which failures the user sees.
 //!
-//! A reconciler divides its work into named steps, such as an expansion. The backoff belongs to one
-//! step with one input, and starts anew when either changes.
+//! An *attempt* is one call of `reconcile` for an object. An attempt performs a named *step*, such
+//! as `expand`, with an *input*, such as the requested size. The backoff belongs to one step with
+//! one input, and starts anew when either changes.
 //!
 //! Ordinary failures double the backoff and are reported each time. Conflicts and outages of the
 //! API server are transient: they are retried at a fixed interval, and reported only if they last.
@@ -17,13 +18,14 @@ use crate::api::error::ReconcileError;
 use crate::runtime::call_tracking::TrackedObject;
 
 const RETRY_DELAY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
-/// The delay before a retry after a conflict. The delay is not zero, because the other writer may
-/// change the object again immediately.
+/// The delay before a retry after a write conflict (HTTP 409). The delay is not zero, because the
+/// other writer may change the object again immediately.
 const RETRY_DELAY_AFTER_CONFLICT: Duration = Duration::from_millis(20);
 /// How long conflicts or API server errors must last before the user sees them. These errors are
 /// usually brief, but a webhook can cause them permanently.
 const REPORT_TRANSIENT_ERRORS_AFTER: Duration = Duration::from_secs(18);
-/// How often a lasting conflict or API server error is reported again.
+/// How often the warning for an object is repeated while its write conflicts or API server errors
+/// continue.
 const TRANSIENT_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
@@ -34,31 +36,36 @@ pub(super) struct BackoffRange {
     pub(super) longest: Duration,
 }
 
-/// The current step, the failures and the backoff of one object in a work queue.
+/// The retry state of one object in a work queue: the operation that is being attempted, such as an
+/// expansion, and the failures and backoff of that operation.
 #[derive(Debug)]
 pub(crate) struct RetryState {
-    /// The name of the current step, or an empty string before the first step.
+    /// The name of the operation that is being attempted for the object, such as `expand`. It is
+    /// empty before the first operation.
     step: &'static str,
-    /// A hash of the input with which the current step was begun, such as the requested size.
+    /// A hash of the parameters of the operation that is being attempted, such as the requested
+    /// size. The backoff restarts when the parameters change.
     input: u64,
     step_began_at: Instant,
-    /// The number of failures in this step, which is the exponent of the backoff.
+    /// How many times the current operation has failed. Each failure doubles the backoff.
     failure_count: u32,
-    /// The time when the current series of transient errors is next reported, or `None` if there is
-    /// no such series.
+    /// The time at which the user is next warned if write conflicts or API server errors continue,
+    /// or `None` if no such errors are occurring.
     next_transient_report: Option<Instant>,
-    /// An upper limit for the backoff of this step, in addition to the configured limit.
+    /// An upper limit for the backoff of the current operation, in addition to
+    /// `--retry-interval-max`.
     max_backoff: Duration,
-    /// The earliest time at which the current step may run again.
+    /// The earliest time at which the object's current operation may be attempted again.
     next_attempt_at: Instant,
-    /// A hash of the last error message, which prevents a duplicate report. The hash is cleared
-    /// when the step runs again.
+    /// A hash of the object's last error message, so that the same error is not reported twice
+    /// during one backoff. The hash is cleared when the operation is attempted again.
     last_error_hash: Option<u64>,
-    /// The gRPC code and time of the driver's latest error in this step. The error is forgotten
-    /// when a backoff is skipped.
+    /// The gRPC code and the time of the driver's latest error for the current operation. This is
+    /// cleared when the backoff is ended early.
     driver_error: Option<(Code, Instant)>,
-    /// The object's entry in the outage detection. Holding the entry keeps the failed calls on
-    /// record while the object waits.
+    /// The handle under which the object's driver calls are recorded, to detect outages of the
+    /// storage backend. The failed calls are forgotten when the handle is dropped, so it is kept
+    /// here between attempts.
     pub(super) tracked_object: Option<Arc<TrackedObject>>,
 }
 
@@ -81,8 +88,11 @@ impl Default for RetryState {
 }
 
 impl RetryState {
-    /// Begins a step, or fails with `NotDue` if the same step with the same input is still in its
-    /// backoff. A different step or input resets the backoff and can begin immediately.
+    /// Checks that an operation may be attempted now. `step` names the operation, such as `expand`,
+    /// and `input` is its parameters, such as the size.
+    ///
+    /// Fails with `NotDue` if the same operation with the same parameters is still in its backoff.
+    /// Another operation or other parameters reset the backoff.
     pub(crate) fn begin_step(
         &mut self,
         step: &'static str,
@@ -99,25 +109,26 @@ impl RetryState {
         Ok(())
     }
 
-    /// Whether an earlier attempt for this object has begun a step.
+    /// Whether an operation, such as an expansion, was already attempted for this object; see
+    /// [`Self::begin_step`].
     pub(crate) fn has_begun_step(&self) -> bool {
         !self.step.is_empty()
     }
 
-    /// Returns the gRPC code of the driver's latest error in this step, if that error is younger
-    /// than `max_age`.
+    /// Returns the gRPC code of the driver's latest error for the object's current operation, if
+    /// that error is younger than `max_age`.
     pub(crate) fn recent_driver_error(&self, max_age: Duration) -> Option<Code> {
         let (code, time) = self.driver_error?;
         (time.elapsed() < max_age).then_some(code)
     }
 
-    /// Returns the time since the current step was first begun.
+    /// Returns the time since the first attempt of the object's current operation.
     pub(crate) fn step_age(&self) -> Duration {
         self.step_began_at.elapsed()
     }
 
-    /// Fails with `NotDue` until the current step is at least `age` old, and schedules the next
-    /// attempt for that time.
+    /// Delays the object's current operation until `age` has passed since its first attempt. Before
+    /// that time, fails with `NotDue`, and schedules the next attempt for that time.
     pub(crate) fn require_step_age(&mut self, age: Duration) -> Result<(), ReconcileError> {
         if self.step_age() < age {
             Err(self.requeue_after(age.saturating_sub(self.step_age())))
@@ -134,17 +145,18 @@ impl RetryState {
         ReconcileError::NotDue
     }
 
-    /// Prevents the current step from running again for at least `delay`.
+    /// Prevents another attempt of the object's current operation for at least `delay`.
     pub(crate) fn delay_next_attempt(&mut self, delay: Duration) {
         self.next_attempt_at = self.next_attempt_at.max(Instant::now() + delay);
     }
 
-    /// Stops retrying the current step until a user edits the object or the driver has restarted.
+    /// Stops retrying the object's current operation, until a user edits the object or the driver
+    /// has restarted.
     pub(crate) fn give_up(&mut self) {
         self.delay_next_attempt(YEAR);
     }
 
-    /// Sets an upper limit for the backoff of the current step.
+    /// Sets an upper limit for the backoff of the object's current operation.
     pub(crate) fn limit_backoff(&mut self, max_backoff: Duration) {
         self.max_backoff = max_backoff;
     }
@@ -161,8 +173,8 @@ impl RetryState {
         self.next_attempt_at
     }
 
-    /// Lets the next attempt begin immediately, if the object waits because of a failure. The next
-    /// failure continues with the longer backoff.
+    /// Lets an object that is in its backoff after a failure be retried immediately. The failure
+    /// count is kept, so after another failure the backoff continues to grow.
     pub(super) fn skip_current_delay(&mut self) {
         if self.has_failed() {
             self.next_attempt_at = Instant::now();
@@ -202,8 +214,8 @@ impl RetryState {
         }
     }
 
-    /// Doubles the backoff after an error that is not transient. Returns whether the error
-    /// should be reported to the user.
+    /// Doubles the backoff after an error that is neither a write conflict nor an outage of the API
+    /// server. Returns whether the error should be reported to the user.
     fn increase_backoff(&mut self, error: &ReconcileError, backoff: BackoffRange) -> bool {
         self.next_transient_report = None;
         if let Some(code) = error.grpc_code() {
@@ -224,8 +236,8 @@ impl RetryState {
         !matches!(error, ReconcileError::Pending(_))
     }
 
-    /// Schedules a retry after a fixed delay. Returns whether the transient errors have lasted long
-    /// enough to be reported now.
+    /// Schedules a retry after `delay`, for a write conflict or an outage of the API server.
+    /// Returns whether these errors have lasted long enough that the user should be warned now.
     fn record_transient_failure(&mut self, began: Instant, delay: Duration) -> bool {
         self.delay_next_attempt(delay);
         let now = Instant::now();
@@ -254,8 +266,9 @@ mod tests {
     const BACKOFF: BackoffRange =
         BackoffRange { first: Duration::from_secs(1), longest: Duration::from_secs(6) };
 
-    /// Fails a step 50 times with the same error. Returns the distinct successive delays in
-    /// seconds, and the number of reported failures.
+    /// Records the same error 50 times in a row for one object. Returns the retry delays in
+    /// seconds, without repeated values, and how many of the failures would be reported to the
+    /// user.
     async fn fail_50_times(error: ReconcileError) -> (Vec<u64>, usize) {
         let mut retry_state = RetryState::default();
         let mut delays = Vec::new();

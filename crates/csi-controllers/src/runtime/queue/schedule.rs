@@ -16,30 +16,31 @@ use tokio::time::Instant;
 use super::attempts::RetryState;
 use crate::api::object_id::ObjectId;
 
-/// The shortest time between two edits of an object for the second edit to skip the backoff.
-/// Without this limit, a webhook that modifies each of our writes would cause retries without any
-/// delay.
+/// An edit of an object's labels or annotations normally ends the object's backoff, but not within
+/// this time after the previous edit. Without this limit, a webhook that changes the labels at each
+/// of our writes would cause retries without any delay.
 const MIN_EDIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The objects in one work queue, and the order in which they are reconciled.
 pub(super) struct QueueSchedule {
     /// Whether objects with the same name but different UIDs have separate entries.
     is_keyed_by_uid: bool,
-    /// All waiting and running objects, by the ID with which each object was first added.
+    /// All queued objects, whether they wait or are being reconciled, by the ID with which each
+    /// object was first added.
     entries: BTreeMap<Arc<ObjectId>, QueueEntry>,
-    /// The waiting objects that have not failed.
+    /// The queued objects that wait for a worker and have not failed before.
     fresh: DueTimes,
-    /// The waiting objects that have failed.
+    /// The queued objects that have failed and wait for a retry.
     retries: DueTimes,
-    /// Whether `retries` goes next if both sets have a due object. This is true after an attempt
-    /// from `fresh`.
+    /// Whether a retry starts next if both a retry and an object without failures are due. The two
+    /// kinds take turns.
     retries_go_next: bool,
 }
 
-/// The keys of waiting entries, ordered by their due times.
+/// The IDs of queued objects, ordered by the time at which each object should be reconciled.
 type DueTimes = BTreeSet<(Instant, Arc<ObjectId>)>;
 
-/// An attempt that the schedule has started, and that a worker has to run.
+/// An object that the work queue has selected to be reconciled now, with its retry state.
 pub(super) struct StartedAttempt {
     pub(super) id: Arc<ObjectId>,
     pub(super) retry_state: RetryState,
@@ -48,27 +49,29 @@ pub(super) struct StartedAttempt {
 }
 
 struct QueueEntry {
-    /// The ID of the latest object that was added under this entry's key. The UID can differ from
-    /// the key's UID.
+    /// The ID of the object to reconcile. If the object was recreated with the same name while it
+    /// was queued, this ID has the new UID, while the key of the queue entry keeps the old UID.
     id: Arc<ObjectId>,
     state: QueueEntryState,
     /// A hash of the object's labels and annotations, or `None` if no watch has reported them.
     fingerprint: Option<u64>,
-    /// The time when the fingerprint last changed.
+    /// The time when the object's labels or annotations last changed, or `None` if they have not
+    /// changed since the object was queued.
     last_edit: Option<Instant>,
 }
 
 enum QueueEntryState {
-    /// The object waits for its due time. It has a retry state if its last attempt has not finished
-    /// the work.
+    /// The object waits until the time `due` to be reconciled. `retry_state` is set if an earlier
+    /// attempt has failed or was postponed.
     Waiting { due: Instant, retry_state: Option<Box<RetryState>> },
-    /// A worker is reconciling the object. The fields record what has to happen when that attempt
-    /// ends.
+    /// A worker is reconciling the object. When that attempt ends, the object is reconciled again
+    /// if `has_changed` is true, and `deferred_shortening` is called to shorten its backoff.
     Running { has_changed: bool, deferred_shortening: Option<fn(&mut RetryState)> },
 }
 
 impl QueueEntryState {
-    /// Applies `shorten` to the object's retry state, either now or when the running attempt ends.
+    /// Calls `shorten`, which shortens a backoff, on the object's retry state. If the object is
+    /// being reconciled, the call is deferred until that attempt ends.
     fn shorten_backoff(&mut self, shorten: fn(&mut RetryState)) {
         match self {
             Self::Running { deferred_shortening, .. } => *deferred_shortening = Some(shorten),
@@ -79,8 +82,8 @@ impl QueueEntryState {
 }
 
 impl QueueSchedule {
-    /// Creates an empty schedule. Unless `is_keyed_by_uid` is set, objects with the same name share
-    /// one entry.
+    /// Creates an empty schedule for a work queue. If `is_keyed_by_uid` is true, objects with the
+    /// same name but different UIDs are queued separately.
     pub(super) fn new(is_keyed_by_uid: bool) -> Self {
         Self {
             is_keyed_by_uid,
@@ -91,7 +94,7 @@ impl QueueSchedule {
         }
     }
 
-    /// Adds an object that is due now, or wakes the object if it is already queued.
+    /// Queues an object to be reconciled now. If the object is already queued, makes it due now.
     pub(super) fn add(&mut self, id: ObjectId, now: Instant) {
         let id = Arc::new(id);
         if let Some((_, entry)) = self.find(&id) {
@@ -104,8 +107,8 @@ impl QueueSchedule {
             .insert(Arc::clone(&id), QueueEntry { id, state, fingerprint: None, last_edit: None });
     }
 
-    /// Adds an object like [`Self::add`], and skips its current backoff if the fingerprint of its
-    /// labels and annotations has changed.
+    /// Queues an object that a watch has reported. `fingerprint` is a hash of the object's labels
+    /// and annotations. If that hash has changed, the object skips its current backoff.
     pub(super) fn add_from_watch(&mut self, id: ObjectId, fingerprint: u64, now: Instant) {
         self.add(id.clone(), now);
         let Some((_, entry)) = self.find(&id) else { return };
@@ -119,8 +122,8 @@ impl QueueSchedule {
         }
     }
 
-    /// Makes a waiting object due now. If the object is running, it gets another attempt after the
-    /// current attempt.
+    /// Makes a queued object due now. If a worker is reconciling the object, the object is
+    /// reconciled once more afterwards.
     pub(super) fn wake(&mut self, id: &ObjectId, now: Instant) {
         let Some((key, entry)) = self.find(id) else { return };
         match &mut entry.state {
@@ -141,7 +144,7 @@ impl QueueSchedule {
         self.ids().iter().for_each(|id| self.wake(id, now));
     }
 
-    /// Adds an object like [`Self::add`], and resets its backoff.
+    /// Queues an object to be reconciled now, and resets its backoff.
     pub(super) fn end_backoff(&mut self, id: ObjectId, now: Instant) {
         self.add(id.clone(), now);
         if let Some((_, entry)) = self.find(&id) {
@@ -158,8 +161,8 @@ impl QueueSchedule {
         self.wake_all(now);
     }
 
-    /// Removes a waiting object that no longer needs work, and returns whether the object was
-    /// waiting. A running object stays in the queue.
+    /// Removes an object from the queue, unless a worker is reconciling it. Returns whether the
+    /// object was removed.
     pub(super) fn cancel(&mut self, id: &ObjectId) -> bool {
         let Some((key, entry)) = self.find(id) else { return false };
         let QueueEntryState::Waiting { due, .. } = entry.state else { return false };
@@ -168,15 +171,16 @@ impl QueueSchedule {
         self.fresh.remove(&due_entry) || self.retries.remove(&due_entry)
     }
 
-    /// Returns the earliest due time of the waiting objects. Failed objects count only if
-    /// `may_retry` is set.
+    /// Returns the earliest time at which a queued object should be reconciled, or `None` if no
+    /// object waits. Objects that have failed before count only if `may_retry` is true.
     pub(super) fn next_due(&self, may_retry: bool) -> Option<Instant> {
         let retry = if may_retry { self.retries.first() } else { None };
         self.fresh.first().into_iter().chain(retry).map(|(due, _)| *due).min()
     }
 
-    /// Marks the next due object as running and returns it. Failed objects are started only if
-    /// `may_retry` is set. The object is not returned again before [`Self::finish_attempt`].
+    /// Selects the next queued object that is due, marks it as being reconciled, and returns it.
+    /// Objects that have failed before are selected only if `may_retry` is true. The object is not
+    /// returned again before [`Self::finish_attempt`].
     pub(super) fn start_next_attempt(
         &mut self,
         now: Instant,
@@ -205,8 +209,9 @@ impl QueueSchedule {
         })
     }
 
-    /// Ends the running attempt of an object. `retry_state` is `Some` if the object needs another
-    /// attempt. The object also stays queued if it has changed during the attempt.
+    /// Records that a worker has finished an attempt to reconcile an object. `retry_state` is
+    /// `Some` if the object needs another attempt. The object also stays queued if it has changed
+    /// during the attempt.
     pub(super) fn finish_attempt(
         &mut self,
         id: &ObjectId,
@@ -244,8 +249,8 @@ impl QueueSchedule {
         self.entries.keys().cloned().collect()
     }
 
-    /// Returns the key and the entry of an object. The UID has to match only if the schedule is
-    /// keyed by UID.
+    /// Finds a queued object by its namespace and name, and returns its map key and its queue
+    /// entry. If `is_keyed_by_uid` is true, the UID has to match too.
     fn find(&mut self, id: &ObjectId) -> Option<(Arc<ObjectId>, &mut QueueEntry)> {
         let lowest_id = ObjectId { key: id.key.clone(), uid: None };
         let mut same_name =
@@ -265,8 +270,8 @@ mod tests {
         ObjectId { uid: Some(uid.to_owned()), ..ObjectId::from_name(name) }
     }
 
-    /// Starts the attempts of all due objects, and returns their IDs in the order in which they
-    /// started.
+    /// Marks all queued objects that are due as being reconciled, and returns their IDs in the
+    /// order in which the schedule has selected them.
     fn start_all_due_attempts(schedule: &mut QueueSchedule, now: Instant) -> Vec<ObjectId> {
         std::iter::from_fn(|| Some(ObjectId::clone(&schedule.start_next_attempt(now, true)?.id)))
             .collect()

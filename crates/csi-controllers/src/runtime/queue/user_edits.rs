@@ -19,8 +19,8 @@ pub(super) fn metadata_fingerprint(object: &impl ResourceExt) -> u64 {
     hasher.finish()
 }
 
-/// Whether the controllers can write this label or annotation during an attempt. If such a write
-/// counted as an edit, each attempt would skip its own backoff.
+/// Whether the controllers themselves write this label or annotation. A user's edit of an object
+/// ends the object's backoff, so the controllers' own writes must not count as edits.
 fn is_written_by_controllers(key: &str) -> bool {
     key.starts_with(OWN_KEY_PREFIX)
         || key.ends_with("snapshot-being-created")

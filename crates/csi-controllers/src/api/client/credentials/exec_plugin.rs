@@ -1,4 +1,4 @@
-//! Runs the login plugin (`exec`) of a kubeconfig.
+//! Runs the *login plugin* of a kubeconfig: the command in `exec`, which prints credentials.
 //!
 //! kube can run the plugin too, but kube blocks a thread without a timeout, and runs the plugin
 //! again for each client.
@@ -19,7 +19,8 @@ use tokio::time::timeout;
 use super::MAX_CONFIG_FILE_MIB;
 use crate::api::client::error::ConnectError;
 
-/// The credentials that a login plugin prints, in the `status` of an ExecCredential.
+/// The credentials that a kubeconfig's login plugin (`exec`) prints, in the `status` of an
+/// ExecCredential.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ExecCredentialStatus {
@@ -36,8 +37,8 @@ impl ExecCredentialStatus {
         Some(remaining.try_into().unwrap_or_default())
     }
 
-    /// Parses the output of a login plugin, which is JSON or YAML. Returns `None` if the output is
-    /// invalid.
+    /// Parses the output of a kubeconfig's login plugin (`exec`), which is JSON or YAML. Returns
+    /// `None` if the output is invalid.
     fn parse(output: &[u8]) -> Option<Self> {
         let status = match serde_json::from_slice::<Value>(output) {
             Ok(mut json) => json.get_mut("status")?.take(),
@@ -52,8 +53,8 @@ impl ExecCredentialStatus {
     }
 }
 
-/// Runs a login plugin and returns the credentials that the plugin prints. The plugin is killed
-/// after `plugin_timeout`.
+/// Runs a kubeconfig's login plugin (`exec`), and returns the credentials that the plugin prints.
+/// The plugin is killed after `plugin_timeout`.
 ///
 /// Errors never contain the plugin's arguments or output, because both can be secret.
 pub(super) async fn run_login_plugin(
@@ -73,8 +74,8 @@ pub(super) async fn run_login_plugin(
     })
 }
 
-/// Builds the command for a login plugin. Fails if the plugin needs a terminal and stdin is no
-/// terminal.
+/// Builds the command that runs a kubeconfig's login plugin (`exec`). Fails if the plugin needs a
+/// terminal and stdin is not a terminal.
 ///
 /// The plugin inherits stderr, so that the user sees the plugin's prompts and errors.
 fn build_command(exec: &ExecConfig) -> Result<Command, ConnectError> {
