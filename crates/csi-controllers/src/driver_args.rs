@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_only_the_flags_that_apply_to_local_or_shared_volumes() {
+    fn a_drivers_help_hides_the_flags_that_do_not_apply_to_its_local_or_shared_volumes() {
         let [local, shared] = [DriverArgs::<Local>::command(), DriverArgs::<Shared>::command()]
             .map(|mut command| {
                 command.clone().debug_assert();
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_create_metadata_and_default_fstype_work_for_local_and_shared_volumes() {
+    fn the_flags_extra_create_metadata_and_default_fstype_apply_to_both_local_and_shared_volumes() {
         fn resolve<R: VolumeScope>() -> (bool, String, usize) {
             let flags = "--controllers=provisioner --extra-create-metadata --default-fstype=xfs";
             let args = parse::<R>(flags);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explicit_timeout_flag_applies_to_all_controllers_even_with_its_default_value() {
+    fn the_timeout_flag_overrides_the_snapshotters_default_timeout_even_if_set_to_10s() {
         for (flags, expected) in [("", 60), ("--timeout=10s", 10), ("--timeout=2m", 120)] {
             let args = parse::<Shared>(flags);
             let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);
@@ -275,7 +275,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn serve_rejects_contradictory_flags_and_says_what_to_change() {
+    async fn serving_a_driver_with_contradictory_flags_fails_with_an_error_that_says_what_to_change()
+     {
         for (result, expected) in [
             (parse::<Local>("--controllers=attacher").serve(plugin()).await, "remove attacher"),
             (parse::<Local>("--controllers=provisioner").serve(plugin()).await, "set --state-dir"),

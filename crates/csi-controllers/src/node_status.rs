@@ -129,7 +129,7 @@ mod tests {
     use super::parse_taint_key;
 
     #[test]
-    fn a_taint_key_is_rejected_if_it_is_invalid_or_managed_by_kubernetes() {
+    fn the_startup_taint_flag_rejects_a_key_that_is_invalid_or_managed_by_kubernetes() {
         let autoscaler_key = "startup-taint.cluster-autoscaler.kubernetes.io/disk";
         for key in ["starting", "disk.acme.io/not-ready", autoscaler_key] {
             assert_eq!(parse_taint_key(key).as_deref(), Ok(key));

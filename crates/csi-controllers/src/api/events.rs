@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_warning_does_not_wait_for_normal_events() {
+    async fn a_warning_event_is_written_promptly_even_if_many_normal_events_are_queued() {
         let (events, mut warnings) = start(Duration::ZERO, None);
         for _ in 0..2 * MAX_QUEUED_NORMAL_EVENTS {
             events.emit_normal(pvc_reference("data"), "Provisioning", "Creating a volume");
@@ -375,7 +375,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_newer_warning_replaces_a_queued_warning_but_leak_reports_are_all_written() {
+    async fn a_new_warning_event_replaces_a_queued_one_for_the_same_pvc_unless_it_reports_a_leaked_volume()
+     {
         let (events, mut warnings) = start(Duration::ZERO, None);
         for attempt in 1..=20_000 {
             events.emit_warning(
@@ -393,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_warning_is_written_after_a_short_api_server_outage() {
+    async fn a_warning_event_emitted_during_a_short_api_server_outage_is_written_afterwards() {
         for status in [None, Some(429), Some(502), Some(503)] {
             let (events, mut warnings) = start(Duration::from_secs(30), status);
             events.report_leak(pvc_reference("data"), "volume 1");

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_and_parameters_named_managed_fields_are_kept() {
+    fn stripping_managed_fields_from_an_object_keeps_labels_and_parameters_with_that_same_name() {
         let same_names = json!({"managedFields": "a", "metadata": "b"});
         let metadata = json!({"name": "disk", "managedFields": [{}], "labels": same_names});
         let text = json!({"metadata": metadata, "parameters": same_names}).to_string();

@@ -86,7 +86,7 @@ mod tests {
     /// must not look complete, because the controllers delete and detach the volumes that no listed
     /// object uses.
     #[tokio::test]
-    async fn a_list_that_fails_on_a_later_page_is_an_error() {
+    async fn listing_objects_returns_an_error_instead_of_a_partial_list_if_a_later_page_fails() {
         let server = tower::service_fn(async |request: http::Request<Body>| {
             let (code, body) = if request.uri().to_string().contains("continue=") {
                 (410, json!({"code": 410, "reason": "Expired"}))

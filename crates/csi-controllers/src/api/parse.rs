@@ -162,7 +162,7 @@ mod tests {
     const UNPARSABLE_TIME: &str = "9999-12-31T23:59:59Z";
 
     #[test]
-    fn an_unparsable_object_does_not_hide_the_other_objects_in_a_list() {
+    fn parsing_a_list_with_one_unparsable_object_still_returns_the_other_objects() {
         let deep = format!("{}{{}}{}", r#"{"f:a":"#.repeat(500), "}".repeat(500));
         let fields = format!(r#"[{{"time": "{UNPARSABLE_TIME}", "fieldsV1": {deep}}}]"#);
         let good = format!(r#"{{"metadata": {{"name": "good", "managedFields": {fields}}}}}"#);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_from_a_proxy_is_an_error_and_not_an_object_or_an_empty_list() {
+    fn parsing_a_proxys_response_as_a_kubernetes_object_or_list_returns_an_error() {
         for text in ["", "{}", "[]", "<html>secret</html>", r#"{"status": "secret"}"#] {
             for error in [parse_object::<Pvc>(text).err(), parse_list_page::<Pvc>(text).err()] {
                 assert_eq!(
@@ -194,7 +194,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_parse_error_never_quotes_a_value_of_the_object(value in "(?s).{0,30}", is_pretty: bool) {
+        fn the_error_for_an_unparsable_kubernetes_object_never_quotes_the_invalid_value(value in "(?s).{0,30}", is_pretty: bool) {
             let bad = json!({"metadata": {"name": "a"}, "spec": {"accessModes": value + "secret"}});
             let text = if is_pretty { format!("{bad:#}") } else { bad.to_string() };
             prop_assert!(!parse_object::<Pvc>(&text).unwrap_err().to_string().contains("secret"));

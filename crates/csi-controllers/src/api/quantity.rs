@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_quantities_convert_to_and_from_bytes_and_invalid_quantities_are_rejected() {
+    fn valid_kubernetes_quantities_convert_to_and_from_bytes_and_invalid_quantities_are_rejected() {
         for (text, bytes) in [
             ("0", 0),
             ("50Mi", 52_428_800),

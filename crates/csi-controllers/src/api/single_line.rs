@@ -33,7 +33,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_are_escaped_and_long_text_keeps_its_start_and_end() {
+    fn formatting_a_message_as_one_line_escapes_control_characters_and_cuts_the_middle_of_long_text()
+     {
         assert_eq!(to_single_line("a\nb\u{1b}[0m ä"), r"a\nb\u{1b}[0m ä");
         let line = to_single_line(&format!("StorageClass {} does not exist", "x".repeat(60_000)));
         assert!(line.starts_with("StorageClass x") && line.ends_with("x does not exist"));
@@ -41,7 +42,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_becomes_one_line_within_the_size_limit(text in "(?s).{0,1500}") {
+        fn formatting_any_message_as_one_line_gives_at_most_1024_bytes_and_no_control_characters(text in "(?s).{0,1500}") {
             let line = to_single_line(&text);
             prop_assert!(line.len() <= MAX_BYTES && !line.contains(char::is_control));
             prop_assert_eq!(to_single_line(&line), line);

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sanitizing_a_name_replaces_special_characters_and_never_ends_with_a_dash() {
+    fn sanitizing_a_name_turns_special_characters_into_dashes_and_appends_x_after_a_final_dash() {
         for (name, expected) in [("disk.acme.io", "disk-acme-io"), ("a/b.", "a-b-X")] {
             assert_eq!(sanitize_name(name), expected);
         }

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_controller_flags_do_not_conflict_with_the_plugin_flags() {
+    fn clap_accepts_the_controller_flags_and_the_csi_plugin_flags_together_in_one_command() {
         TestArgs::command().debug_assert();
     }
 }

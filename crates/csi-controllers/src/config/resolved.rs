@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controllers_own_timeout_and_worker_flags_override_the_general_flags() {
+    fn per_controller_timeout_and_worker_flags_override_the_flags_for_all_controllers() {
         use Controller::*;
         for (flags, expected) in [
             ("", [(10, 100), (15, 10), (10, 10), (60, 10)]),
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ignored_or_corrected_flag_causes_a_warning() {
+    fn a_flag_that_has_no_effect_or_whose_value_must_be_corrected_causes_a_startup_warning() {
         for (flags, expected) in [
             ("--max-entries=5 --kube-api-qps=5 --kube-api-burst=20", ""),
             ("--reconcile-sync=0", "--reconcile-sync must be more than 0; using the default"),
@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     #[expect(deprecated, reason = "existing drivers set these fields")]
-    fn deprecated_options_apply_unless_their_successor_is_set() {
+    fn a_deprecated_cluster_option_takes_effect_unless_the_setting_that_replaces_it_is_also_set() {
         let cluster = ClusterOptions {
             leader_election: true,
             ignore_topology: true,
@@ -481,7 +481,8 @@ mod tests {
     }
 
     #[test]
-    fn volume_name_flags_and_feature_gates_reach_the_resolved_config() {
+    fn the_volume_name_flags_and_the_feature_gates_flag_are_applied_to_the_controllers_configuration()
+     {
         let flags =
             "--volume-name-prefix=k8s --volume-name-uuid-length=10 --feature-gates=Topology=0";
         let ResolvedConfig {

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flag_sets_the_matching_field_of_the_options() {
+    fn parsing_the_controller_flags_stores_each_value_in_the_matching_field_of_the_options() {
         CustomBinaryArgs::command().debug_assert();
         let flags = "--controllers=resizer,attacher --controllers=provisioner --state-dir=/state \
                      --node-name=node --pod-name=pod --pod-uid=uid";
@@ -290,7 +290,8 @@ mod tests {
     }
 
     #[test]
-    fn cluster_flags_require_leader_election_which_conflicts_with_state_dir() {
+    fn the_leader_election_flag_is_required_by_cluster_wide_flags_and_conflicts_with_the_state_dir_flag()
+     {
         for (flags, expected) in [
             ("--strict-topology", ErrorKind::MissingRequiredArgument),
             ("--default-fstype=xfs", ErrorKind::MissingRequiredArgument),

@@ -231,7 +231,8 @@ pod: kube-system/disk-x7k2p
 ";
 
     #[test]
-    fn an_annotation_round_trips_and_unknown_fields_are_skipped() {
+    fn parsing_and_formatting_the_drivers_csinode_annotation_keeps_known_fields_and_drops_unknown_ones()
+     {
         let identity: Identity =
             format!("newer: a\n  version: b\n{EXAMPLE_ANNOTATION}").parse().unwrap();
         assert!(identity.readiness.reason.ends_with("3260: connection refused"));
@@ -239,7 +240,7 @@ pod: kube-system/disk-x7k2p
     }
 
     #[test]
-    fn an_annotation_with_a_missing_or_invalid_field_is_rejected() {
+    fn parsing_the_drivers_csinode_annotation_fails_if_a_required_field_is_missing_or_invalid() {
         for (text, message) in [
             ("", "version is missing"),
             ("version: 1\nreadiness: ready", "expected STATE since TIME, got \"ready\""),
@@ -249,7 +250,8 @@ pod: kube-system/disk-x7k2p
     }
 
     #[test]
-    fn the_readiness_time_changes_with_the_state_but_not_with_the_reason() {
+    fn the_drivers_readiness_timestamp_is_updated_when_it_becomes_ready_but_not_for_a_new_error_message()
+     {
         let early = Timestamp::UNIX_EPOCH;
         let late = Timestamp::from_second(9).unwrap();
         let last = Condition::from_probe(&Readiness::waiting("a"), None, early);
@@ -267,7 +269,7 @@ pod: kube-system/disk-x7k2p
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 64, ..Default::default() })]
 
         #[test]
-        fn any_identity_is_written_as_short_lines_and_parsed_back_unchanged(
+        fn any_driver_state_is_formatted_as_an_annotation_with_short_lines_and_parsed_back_unchanged(
             version in ANY_TEXT_PATTERN,
             reason in ANY_TEXT_PATTERN,
             capabilities in option::of(collection::vec("[A-Z_]{1,40}", 0..9)),
@@ -287,7 +289,7 @@ pod: kube-system/disk-x7k2p
         }
 
         #[test]
-        fn parsing_a_damaged_annotation_does_not_panic(position in 0..EXAMPLE_ANNOTATION.len(), damage in ANY_TEXT_PATTERN) {
+        fn parsing_a_csinode_annotation_with_random_text_inserted_does_not_panic(position in 0..EXAMPLE_ANNOTATION.len(), damage in ANY_TEXT_PATTERN) {
             let (before, after) = EXAMPLE_ANNOTATION.split_at(position);
             let _ = format!("{before}{damage}{after}").parse::<Identity>();
         }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pod_and_node_are_read_from_a_token_if_its_kubernetes_version_includes_them() {
+    fn the_pod_name_and_node_name_are_read_from_the_service_account_token_if_it_contains_them() {
         for (jwt_claims, pod, node) in [
             (r#"{"kubernetes.io":{"pod":{"name":"a"},"node":{"name":"b"}}}"#, Some("a"), Some("b")),
             (r#"{"kubernetes.io":{"pod":{"name":"a"}}}"#, Some("a"), None),

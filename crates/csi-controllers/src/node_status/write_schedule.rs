@@ -158,12 +158,12 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_identity_is_written_only_once() {
+    fn the_csinode_annotation_is_written_only_once_while_the_drivers_state_does_not_change() {
         assert_eq!(count_writes_in_one_hour(|_| identity("ready", ""), |_, _, _| {}), 1);
     }
 
     #[test]
-    fn a_flapping_driver_gets_limited_writes_and_is_never_wrongly_shown_as_ready() {
+    fn the_csinode_annotation_of_a_flapping_driver_is_rate_limited_but_never_wrongly_says_ready() {
         let wanted = |second| identity(if second % 2 == 0 { "ready" } else { "broken" }, "");
         let writes = count_writes_in_one_hour(wanted, |schedule, second, _| {
             assert!(
@@ -174,7 +174,8 @@ mod tests {
     }
 
     #[test]
-    fn frequent_changes_of_the_reason_do_not_delay_the_change_to_ready() {
+    fn the_csinode_annotation_shows_a_ready_driver_at_once_even_after_many_changing_error_messages()
+    {
         let wanted = |second| identity("broken", &format!(": attempt {second}"));
         let writes = count_writes_in_one_hour(wanted, |schedule, _, now| {
             assert_eq!(schedule.delay(&identity("ready", ""), now), NO_DELAY);
@@ -183,7 +184,8 @@ mod tests {
     }
 
     #[test]
-    fn an_old_annotation_is_overwritten_immediately_but_a_competing_writer_only_after_a_delay() {
+    fn a_driver_replaces_a_leftover_csinode_annotation_at_once_but_waits_60s_if_its_own_is_overwritten()
+     {
         let now = Instant::now();
         let ready = identity("ready", "");
         let blocked = identity("ready", "\nregistration: blocked since 2026-01-02T03:04:05Z");

@@ -450,7 +450,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn any_error_at_the_deadline_is_reported_as_deadline_exceeded() {
+    async fn a_driver_call_that_fails_when_its_timeout_expires_is_always_reported_as_deadline_exceeded()
+     {
         let client =
             DriverClient::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
         let reset = Status::from_error(Box::new(std::io::Error::other("stream no longer needed")));
@@ -467,7 +468,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hanging_connection_is_replaced_if_a_new_connection_responds() {
+    async fn the_driver_client_reconnects_if_the_old_driver_hangs_and_a_new_driver_listens_at_the_same_path()
+     {
         let directory = tempfile::tempdir().unwrap();
         let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
         let hanging_listener = UnixListener::bind(endpoint.path()).unwrap();

@@ -57,7 +57,7 @@ pub(crate) struct ObjectCache<K> {
     ///
     /// The value says whether the object is known to exist. When the watch lists all objects again,
     /// the value is `false` until the object appears in that list.
-    bypassed: HashMap<Box<str>, bool>,
+    uncacheable: HashMap<Box<str>, bool>,
     kind: PhantomData<K>,
 }
 
@@ -101,19 +101,19 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
                 let id = ObjectId::from_object(object);
                 self.entries.remove(&*id.key.to_string());
                 self.finalized.remove(&id);
-                self.bypassed.remove(uid(object));
+                self.uncacheable.remove(uid(object));
             }
             Event::Init => {
                 self.entries = HashMap::new();
                 self.is_complete = false;
-                for exists in self.finalized.values_mut().chain(self.bypassed.values_mut()) {
+                for exists in self.finalized.values_mut().chain(self.uncacheable.values_mut()) {
                     *exists = false;
                 }
             }
             Event::InitDone => {
                 self.is_complete = true;
                 self.finalized.retain(|_, exists| *exists);
-                self.bypassed.retain(|_, exists| *exists);
+                self.uncacheable.retain(|_, exists| *exists);
             }
         }
         true
@@ -134,7 +134,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         let Ok(object) = serde_json::from_slice::<K>(&json.unwrap_or_default()) else {
             return CacheLookup::Unknown;
         };
-        if self.is_finalized(&object) || self.bypassed.contains_key(uid(&object)) {
+        if self.is_finalized(&object) || self.uncacheable.contains_key(uid(&object)) {
             return CacheLookup::Unknown;
         }
         CacheLookup::NeedsWork(Box::new(object))
@@ -146,7 +146,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     ///
     /// It also lasts when the watch lists all objects again, because a list can be outdated too.
     pub(crate) fn always_read_from_api(&mut self, id: &ObjectId) {
-        self.bypassed.insert(id.uid.as_deref().unwrap_or_default().into(), true);
+        self.uncacheable.insert(id.uid.as_deref().unwrap_or_default().into(), true);
     }
 
     /// Records that the controller has finished reconciling an object. `object` is the result of
@@ -185,7 +185,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         let new_version = version(object);
         let key = id.key.to_string();
         self.finalized.entry(id).and_modify(|exists| *exists = true);
-        if let Some(exists) = self.bypassed.get_mut(uid(object)) {
+        if let Some(exists) = self.uncacheable.get_mut(uid(object)) {
             *exists = true;
         }
         if let Some(entry) = self.entries.get(&*key)
@@ -197,7 +197,7 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
         }
         if !needs_work {
             self.entries.remove(&*key);
-            self.bypassed.remove(uid(object));
+            self.uncacheable.remove(uid(object));
             return true;
         }
         let state = match serde_json::to_vec(object) {
@@ -243,7 +243,8 @@ mod tests {
     }
 
     #[test]
-    fn cached_objects_stay_intact_after_the_first_object_is_deleted() {
+    fn the_object_cache_still_decompresses_objects_after_the_source_of_its_lz4_dictionary_is_deleted()
+     {
         let objects = [5000, 0, 30, 100_000].map(|size| {
             let mut object = attachment_at_version(1);
             object.metadata.name = Some(format!("size-{size}"));
@@ -266,7 +267,7 @@ mod tests {
     /// controller would then detach the volume again. At resourceVersion 1 the object is being
     /// deleted, and at resourceVersion 2 it has the error of a failed detach.
     #[test]
-    fn an_outdated_version_of_a_finalized_object_is_never_returned() {
+    fn the_object_cache_never_returns_a_stale_volume_attachment_after_its_detach_has_finished() {
         let mut cache = ObjectCache::default();
         let key = ObjectKey::from_object(&attachment_at_version(1));
         cache.update(&Event::Apply(attachment_at_version(1)), |_| true);
@@ -291,7 +292,8 @@ mod tests {
     /// again. The object stands for a PVC that gets a label at resourceVersion 2, and is bound at
     /// resourceVersion 3.
     #[test]
-    fn an_outdated_version_of_a_bypassed_object_is_never_returned() {
+    fn the_object_cache_never_returns_an_object_that_is_marked_to_be_always_read_from_the_api_server()
+     {
         let events = [
             Event::Apply(attachment_at_version(1)),
             Event::Init,
@@ -312,12 +314,13 @@ mod tests {
                 }
             }
             cache.update(&Event::Apply(attachment_at_version(3)), |_| false);
-            assert!(cache.entries.is_empty() && cache.bypassed.is_empty());
+            assert!(cache.entries.is_empty() && cache.uncacheable.is_empty());
         }
     }
 
     #[test]
-    fn deleting_a_bypassed_object_removes_its_mark() {
+    fn the_object_cache_removes_a_deleted_object_from_its_list_of_objects_that_must_not_be_cached()
+    {
         for events in
             [vec![Event::Delete(attachment_at_version(2))], vec![Event::Init, Event::InitDone]]
         {
@@ -326,7 +329,7 @@ mod tests {
             for event in &events {
                 cache.update(event, |_| true);
             }
-            assert!(cache.bypassed.is_empty());
+            assert!(cache.uncacheable.is_empty());
         }
     }
 
@@ -334,7 +337,7 @@ mod tests {
     /// object is created at resourceVersion 1, the controller writes resourceVersions 2 and 3, and
     /// the deletion begins at resourceVersion 4.
     #[test]
-    fn a_later_deletion_needs_work_regardless_of_when_our_own_write_returns() {
+    fn the_object_cache_reports_a_deletion_even_if_the_response_to_an_earlier_write_arrives_late() {
         for returns_after in 1..=4 {
             let mut cache = ObjectCache::default();
             let key = ObjectKey::from_object(&attachment_at_version(1));

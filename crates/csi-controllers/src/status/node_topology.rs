@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_affinity_is_unmet_only_if_no_term_matches_a_ready_node() {
+    fn status_command_reports_a_pvs_node_affinity_as_unmet_only_if_no_term_matches_a_ready_node() {
         let topology = topology_with_nodes(&[("up", "up"), ("down", "down")]);
         let label_in = |values| selector_term("place", "In", values);
         for (terms, expected) in [
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_identifies_one_node_if_its_unique_values_are_node_names_or_more_than_six() {
+    fn status_command_distinguishes_node_labels_that_identify_a_single_node_from_zone_labels() {
         let seven_nodes = ["1", "2", "3", "4", "5", "6", "7"].map(|serial| ("node", serial));
         type NodesWithLabel<'a> = &'a [(&'a str, &'a str)];
         let cases: [(NodesWithLabel<'_>, &str, bool); 9] = [

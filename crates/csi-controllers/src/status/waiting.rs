@@ -398,7 +398,8 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_is_stuck_at_once_with_an_error_and_after_a_minute_without() {
+    fn status_command_shows_a_pending_pvc_as_stuck_at_once_after_an_error_and_otherwise_after_a_minute()
+     {
         let routine_event = || event("ExternalProvisioning", "waiting", 102);
         let events = [routine_event()];
         assert_eq!(stuck_second_and_reason(Provision, Some(100), &events), (161, "waiting".into()));
@@ -407,7 +408,8 @@ mod tests {
     }
 
     #[test]
-    fn deleting_a_volume_that_is_still_in_use_is_stuck_only_after_a_minute() {
+    fn status_command_shows_the_deletion_of_a_volume_that_is_still_in_use_as_stuck_only_after_a_minute()
+     {
         for text in
             ["persistentvolume a is still attached to node b", "FAILED_PRECONDITION: in use"]
         {
@@ -417,7 +419,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pvc_with_a_missing_storage_class_or_data_source_is_stuck_only_after_a_minute() {
+    fn status_command_shows_a_pvc_with_a_missing_storage_class_or_source_as_stuck_only_after_a_minute()
+     {
         for text in [
             "storageclass.storage.k8s.io \"disk\" not found",
             "snapshot monday not bound",
@@ -432,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_from_a_snapshot_that_is_not_ready_is_never_stuck() {
+    fn status_command_never_shows_a_restore_as_stuck_while_its_snapshot_is_not_ready() {
         for (text, stuck_after) in [
             ("by Name monday: snapshot monday is not Ready", StuckAfter::Never),
             ("VolumeSnapshot monday is not ready", StuckAfter::Never),
@@ -445,7 +448,8 @@ mod tests {
     }
 
     #[test]
-    fn an_event_with_a_cause_annotation_is_judged_by_the_cause_and_not_by_its_text() {
+    fn status_command_uses_an_events_cause_annotation_rather_than_its_text_to_decide_if_a_pvc_is_stuck()
+     {
         for (cause, text, stuck_after) in [
             (FailureCause::SnapshotNotReady, "any words", StuckAfter::Never),
             (FailureCause::DependencyMissing, "any words", StuckAfter::OneMinute),
@@ -461,13 +465,14 @@ mod tests {
     }
 
     #[test]
-    fn an_expansion_ignores_error_events_of_earlier_operations() {
+    fn status_command_does_not_blame_a_pending_expansion_on_error_events_from_earlier_operations() {
         let events = [event("VolumeResizeFailed", "old", 99), event("ProvisioningFailed", "", 100)];
         assert_eq!(stuck_second_and_reason(Expand, Some(100), &events), (161, String::new()));
     }
 
     #[test]
-    fn a_wait_without_a_start_time_starts_at_its_first_event() {
+    fn status_command_measures_a_pending_expansion_from_its_first_event_if_the_pvc_has_no_start_time()
+     {
         let events = [event("ExternalExpanding", "a", 200), event("Resizing", "b", 230)];
         assert_eq!(stuck_second_and_reason(Expand, None, &events), (261, "b".into()));
     }

@@ -59,7 +59,7 @@ mod tests {
     use crate::api::client::with_retry_flag;
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_frees_its_slot_when_it_ends_or_after_one_second() {
+    async fn an_api_request_counts_towards_the_concurrency_limit_for_at_most_one_second() {
         let limiter = ConcurrencyLimiter::new(1, None);
         let start = Instant::now();
         let requests = [300, 30_000, 300].map(|millis| {
@@ -72,7 +72,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_first_attempt_overtakes_queued_retries_without_exceeding_the_rate_limit() {
+    async fn the_api_rate_limiter_lets_a_new_request_overtake_waiting_retries_and_still_keeps_its_rate()
+     {
         let limiter =
             ConcurrencyLimiter::new(16, RateLimiter::new(Some(10.0), 1.try_into().unwrap()));
         let start = Instant::now();

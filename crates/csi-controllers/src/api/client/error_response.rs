@@ -89,7 +89,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_from_a_gateway_never_looks_like_a_missing_or_forbidden_object() {
+    fn a_404_or_403_from_a_proxy_becomes_a_502_so_that_it_is_not_mistaken_for_an_api_server_error()
+    {
         const PV_PATH: &str = "/api/v1/persistentvolumes/data";
         const SNAPSHOT_CONTENT_PATH: &str =
             "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents/data";

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_password_with_unescaped_characters_is_rejected_and_not_shown() {
+    fn a_proxy_url_with_an_unescaped_password_is_rejected_and_the_error_hides_the_password() {
         let server = Uri::from_static("https://api.example.org");
         for url in ["http://u:secret/x@proxy:1", "u:secret#x@proxy:1", "http://u:x@secret@proxy:1"]
         {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loopback_server_or_a_server_in_no_proxy_is_reached_without_the_proxy() {
+    fn the_proxy_is_skipped_if_the_api_server_is_on_loopback_or_matches_the_no_proxy_variable() {
         for (server, direct, proxied) in [
             ("127.0.0.1:6443", &[""][..], &[][..]),
             ("[::1]:6443", &[""], &[]),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proxy_comes_from_the_kubeconfig_or_else_from_a_valid_https_proxy_variable() {
+    fn the_api_client_uses_the_proxy_from_the_kubeconfig_or_else_from_the_https_proxy_variable() {
         let mut config = Config::new("https://cluster".parse().unwrap());
         assert_eq!(choose(&config, &[("HTTP_PROXY", "a:1")]), Ok(None));
         let lower = [("HTTPS_PROXY", ""), ("https_proxy", "a:1")];
@@ -203,7 +203,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn unrelated_no_proxy_entries_do_not_affect_a_host(noise in r"[0-9x-zé:./\[\], ]{0,30}", name in "[a-c]{1,5}") {
+        fn junk_entries_in_the_no_proxy_variable_do_not_change_whether_a_host_uses_the_proxy(noise in r"[0-9x-zé:./\[\], ]{0,30}", name in "[a-c]{1,5}") {
             let host = format!("api.{name}");
             prop_assert!(!bypasses_proxy(&host, 443, &noise));
             let list = format!("{noise},{name},{noise}");
@@ -211,7 +211,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cidr_in_no_proxy_matches_only_the_addresses_of_that_network(address: [u8; 4], bits in 1..=32_u8) {
+        fn a_cidr_in_the_no_proxy_variable_matches_only_the_addresses_of_that_network(address: [u8; 4], bits in 1..=32_u8) {
             let network = format!("{}/{bits}", IpAddr::from(address));
             prop_assert!(bypasses_proxy(&IpAddr::from(address).to_string(), 443, &network));
             let other = std::net::Ipv4Addr::from(u32::from_be_bytes(address) ^ (1 << (32 - bits)));

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_beyond_the_burst_wait_for_a_token() {
+    fn the_api_rate_limiter_delays_requests_once_its_burst_allowance_is_used_up() {
         let burst = NonZeroU32::new(2).unwrap();
         let rate_limiter = RateLimiter::new(Some(4.0), burst).unwrap();
         let start = Instant::now();

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_feature_gates_are_applied_and_other_entries_cause_warnings() {
+    fn the_feature_gates_flag_applies_known_gates_and_warns_about_unknown_or_invalid_entries() {
         let (defaults, _) = FeatureGates::parse(&[]);
         for (gates, expected, warning_count) in [
             ("", defaults, 0),

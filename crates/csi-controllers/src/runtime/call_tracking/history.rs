@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_of_three_objects_in_two_namespaces_are_an_outage_with_any_grpc_code() {
+    fn a_storage_outage_is_reported_if_create_volume_fails_for_three_pvcs_in_two_namespaces() {
         for code in (1..=16).map(Code::from) {
             let outage = history_after_calls(&three_calls_from_two_namespaces(code))
                 .outage(CREATE_VOLUME, at_second(900));
@@ -311,7 +311,8 @@ mod tests {
     }
 
     #[test]
-    fn no_outage_is_reported_for_few_objects_one_namespace_slow_clones_or_after_a_success() {
+    fn no_storage_outage_is_reported_unless_three_pvcs_in_two_namespaces_failed_since_the_last_success()
+     {
         for calls in [
             vec![(1, Internal); 5],
             vec![(1, Internal), (10, Internal)],
@@ -328,13 +329,13 @@ mod tests {
     }
 
     #[test]
-    fn clones_that_fail_with_an_error_are_an_outage() {
+    fn a_storage_outage_is_reported_if_the_driver_returns_internal_errors_for_three_clones() {
         let history = history_after_calls(&[(100, Internal), (110, Internal), (120, Internal)]);
         assert!(history.outage(CREATE_VOLUME, at_second(900)).is_some());
     }
 
     #[test]
-    fn an_outage_is_reported_again_when_calls_fail_again_after_a_success() {
+    fn a_storage_outage_is_reported_again_if_driver_calls_fail_again_after_a_successful_call() {
         let history = history_after_calls(
             &[
                 three_calls_from_two_namespaces(Internal),
@@ -349,7 +350,8 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_ends_when_a_failing_object_is_deleted_but_not_when_another_method_succeeds() {
+    fn a_create_volume_outage_ends_when_too_few_failing_pvcs_remain_but_not_when_delete_volume_succeeds()
+     {
         let mut history = history_after_calls(&three_calls_from_two_namespaces(Internal));
         history.record_success(50, "DeleteVolume", at_second(10));
         assert!(history.outage(CREATE_VOLUME, at_second(21)).is_some());
@@ -358,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_does_not_replace_a_more_informative_error() {
+    fn the_outage_report_keeps_showing_the_drivers_specific_error_when_later_calls_only_time_out() {
         let calls = [
             vec![(1, ResourceExhausted)],
             three_calls_from_two_namespaces(DeadlineExceeded),
@@ -381,7 +383,8 @@ mod tests {
     }
 
     #[test]
-    fn failed_attachments_are_no_outage_if_their_only_node_is_missing_or_full() {
+    fn no_storage_outage_is_reported_if_attaching_fails_on_just_one_node_that_is_gone_or_at_its_disk_limit()
+     {
         for (last_node, code, is_outage) in [
             ("a", Code::NotFound, false),
             ("a", ResourceExhausted, false),
@@ -409,7 +412,8 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_hang_for_two_minutes_are_an_outage_unless_they_copy_data() {
+    fn a_storage_outage_is_reported_if_driver_calls_hang_for_two_minutes_unless_they_clone_volumes()
+    {
         for (tracking_ids, is_outage) in [([1, 2, 10], true), ([100, 101, 110], false)] {
             let mut history = CallHistory::default();
             for tracking_id in tracking_ids {

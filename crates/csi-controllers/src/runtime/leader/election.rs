@@ -211,7 +211,8 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_taken_after_it_has_not_changed_for_its_whole_duration() {
+    fn a_replica_takes_over_a_lease_only_after_the_holder_has_not_renewed_it_for_the_lease_duration()
+     {
         let start = Instant::now();
         let mut election = new_replica("us");
         for (second, holder, renewed, expected) in [
@@ -239,7 +240,8 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_not_ready_periodically_leaves_the_lease_to_an_upstream_sidecar() {
+    fn a_leader_whose_driver_stays_unready_releases_its_lease_for_a_while_so_that_others_can_take_it()
+     {
         let start = Instant::now();
         let lease = &mut Lease::default();
         let mut election = new_replica("us");
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_could_not_be_released_is_not_renewed_and_expires() {
+    fn a_leader_that_fails_to_release_its_lease_stops_renewing_it_and_lets_it_expire() {
         for (is_stuck, takes_at) in [(false, 16), (true, 31)] {
             let start = Instant::now();
             let lease = &mut Lease::default();
@@ -277,7 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_not_ready_hands_the_lease_to_a_ready_replica_immediately() {
+    fn a_leader_whose_driver_is_not_ready_hands_its_lease_to_a_replica_with_a_ready_driver_immediately()
+     {
         let now = Instant::now();
         let lease = &mut Lease::default();
         let mut first = new_replica("first");

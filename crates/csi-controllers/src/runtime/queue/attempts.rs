@@ -284,7 +284,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_backoff_doubles_up_to_its_limit_except_for_transient_errors() {
+    async fn the_retry_delay_doubles_up_to_its_limit_but_stays_fixed_for_conflicts_and_api_server_outages()
+     {
         assert_eq!(fail_50_times("disk is full".into()).await, (vec![1, 2, 4, 6], 50));
         assert_eq!(
             fail_50_times(ReconcileError::Pending("not ready yet")).await,
@@ -298,7 +299,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_transient_error_is_reported_within_a_minute_however_long_each_attempt_takes() {
+    async fn lasting_conflicts_or_api_server_errors_are_reported_within_a_minute_even_if_attempts_are_slow()
+     {
         for error in
             [ReconcileError::ApiServerUnavailable("timed out".into()), ReconcileError::Conflict]
         {
@@ -317,7 +319,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_backoff_of_a_step_ends_only_with_another_input_or_a_recovery() {
+    async fn a_failed_expansion_is_retried_early_only_if_the_requested_size_changes_or_the_backoff_is_reset()
+     {
         let mut retry_state = RetryState::default();
         let error = "disk is full".into();
         retry_state.begin_step("expand", &"10 GiB").unwrap();

@@ -278,7 +278,8 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_changes_during_an_attempt_runs_again_only_after_that_attempt() {
+    fn an_object_that_changes_while_it_is_reconciled_is_reconciled_again_afterwards_and_not_in_parallel()
+     {
         let old = id("data", "1");
         let new = id("data", "2");
         let now = Instant::now();
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn new_objects_and_due_retries_are_started_alternately() {
+    fn the_work_queue_alternates_between_new_objects_and_retries_of_failed_objects() {
         let now = Instant::now();
         let later = now + Duration::from_secs(60);
         let mut schedule = QueueSchedule::new(false);
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_started_in_the_order_of_their_due_times() {
+    fn the_work_queue_hands_out_objects_in_the_order_of_their_scheduled_times() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut schedule = QueueSchedule::new(false);

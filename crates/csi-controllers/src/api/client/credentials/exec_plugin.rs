@@ -146,7 +146,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plugin_output_is_parsed_from_yaml_or_json_and_needs_a_valid_status() {
+    fn the_output_of_a_kubeconfig_exec_plugin_is_accepted_only_as_yaml_or_json_with_a_valid_status()
+    {
         let yaml = "kind: ExecCredential\nstatus:\n  token: a\n  expirationTimestamp: 2001-01-01T00:00:00Z";
         let status = ExecCredentialStatus::parse(yaml.as_bytes()).unwrap();
         assert_eq!((status.lifetime(), status.token), (Some(Duration::ZERO), Some("a".to_owned())));
