@@ -236,9 +236,9 @@ impl AttachmentReconciler {
     /// Calls ControllerPublishVolume again for a volume that is already attached, and writes the
     /// returned publish context into the VolumeAttachment.
     ///
-    /// Some drivers reject a second call. If the driver clearly rejects the call, this function
-    /// only clears the VolumeAttachment's old attach error. After any other error, such as a
-    /// timeout, the call is retried, because the publish context may have changed.
+    /// Some drivers reject a second call. That counts as success, and the VolumeAttachment's old
+    /// attach error is cleared. An error with an unknown outcome, such as a timeout, is returned
+    /// for a retry, because the publish context might have changed.
     async fn refresh_publish_context(
         &self,
         attachment: &VolumeAttachment,

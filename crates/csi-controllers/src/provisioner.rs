@@ -39,7 +39,7 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::topology::NodeLocationCache;
 
 /// The name of the subdirectory of `--state-dir` in which the provisioner saves its CreateVolume
-/// requests until their outcome is known. Nothing else may write there.
+/// requests until their outcome is known. Other code must not write there.
 #[doc(hidden)]
 pub const PROVISIONER_STATE_DIR: &str = "unfinished-volumes";
 
@@ -63,7 +63,7 @@ impl Provisioner {
         Ok(Self { unfinished, capacity_client })
     }
 
-    /// Records that this replica is no longer the leader, so that another replica may now work on
+    /// Records that this replica is no longer the leader, so that another replica might now work on
     /// the pending PVCs.
     pub(crate) fn on_handover(&self) {
         self.unfinished.on_handover();
@@ -71,16 +71,16 @@ impl Provisioner {
 
     /// Returns whether any PVC was deleted before the outcome of its CreateVolume call was known.
     ///
-    /// The volume of that PVC may exist without a PV, and only this replica knows about the volume.
+    /// The volume of that PVC might exist without a PV, and only this replica knows about the
+    /// volume.
     pub(crate) fn has_orphaned_volumes(&self) -> bool {
         !self.unfinished.deleted_pvc_ids().is_empty()
     }
 
-    /// Starts to clean up the [volumes](Self::has_orphaned_volumes) whose PVC was deleted before
-    /// the outcome of CreateVolume was known.
+    /// Starts to clean up the [orphaned volumes](Self::has_orphaned_volumes), whose PVC was deleted
+    /// before the outcome of CreateVolume was known. This replica does not have to be the leader.
     ///
     /// Each volume gets a PV. Kubernetes releases that PV, and the leader then deletes the volume.
-    /// This replica does not have to be the leader.
     pub(crate) fn finish_orphaned_volumes(
         &self,
         context: &ControllerContext,

@@ -39,9 +39,9 @@ use crate::runtime::shared_watches::SharedWatches;
 
 /// How often the snapshotter checks whether the cluster has the snapshot CRDs.
 const CRD_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The extra delay between two checks for the snapshot CRDs, for each node in the cluster. Each
-/// node waits a random part of the total, so that the cluster's rate of requests does not grow with
-/// its size.
+/// The extra delay between two checks for the snapshot CRDs. It is multiplied by the number of
+/// nodes, and each node waits a random part of the result. So the cluster's rate of requests does
+/// not grow with its size.
 const CRD_POLL_DELAY_PER_NODE: Duration = Duration::from_secs(1);
 
 /// Starts to manage snapshots and group snapshots. The snapshotter runs as long as `watches` runs.

@@ -58,7 +58,8 @@ struct TlsServer {
     /// The temporary directory for the kubeconfig and the credential files of the test.
     directory: TempDir,
     requests: Arc<Mutex<Vec<RecordedRequest>>>,
-    /// The signal that makes all open connections stop responding, without closing them.
+    /// The signal that makes the fake HTTPS API server stop responding on all its open connections,
+    /// without closing them.
     freeze: Arc<Notify>,
 }
 
@@ -128,16 +129,18 @@ impl TlsServer {
         path
     }
 
-    /// Returns a kubeconfig `user` entry whose exec plugin prints an ExecCredential with this
-    /// status. All these entries print the same file, so calling this function again also changes
-    /// the output of earlier entries.
+    /// Returns a kubeconfig `user` entry whose exec plugin prints an ExecCredential with the given
+    /// `status`.
+    ///
+    /// The plugin prints a file that this function overwrites. So another call also changes the
+    /// output for the entries that were returned earlier.
     fn exec_plugin_user(&self, status: Value) -> Value {
         self.write("answer", json!({"status": status}).to_string());
         let script = format!("cd {}; echo >> logins; cat answer", self.directory.path().display());
         json!({"exec": {"command": "/bin/sh", "args": ["-c", script], "interactiveMode": "Never"}})
     }
 
-    /// Returns how often the exec plugin has run.
+    /// Returns how often the client has run the exec plugin of its kubeconfig to log in.
     fn login_count(&self) -> usize {
         fs::read(self.directory.path().join("logins")).unwrap().len()
     }

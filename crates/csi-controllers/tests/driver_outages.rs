@@ -123,9 +123,9 @@ async fn start_with_failing_pvcs(
     (cluster, agent)
 }
 
-/// The report of a storage outage ends when a CreateVolume call succeeds, or when the StorageClass
-/// or one of the PVCs is deleted. Each scenario has its own test cluster. They all run
-/// concurrently, because an outage is reported only after 20 s.
+/// Each scenario stops the failures in a different way: a CreateVolume call succeeds, or the
+/// StorageClass or one of the PVCs is deleted. The scenarios run concurrently in separate test
+/// clusters, because an outage is reported only after 20 s.
 #[tokio::test]
 async fn create_volume_failures_in_three_namespaces_are_reported_as_a_storage_outage_until_they_stop()
  {

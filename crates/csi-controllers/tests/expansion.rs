@@ -11,8 +11,8 @@ use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 /// expansion.
 const PRE_RESIZE_CAPACITY_ANNOTATION: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
-/// Returns a cluster with a volume of 1 GiB whose PVC requests `size`. The driver expands volumes
-/// only on the node.
+/// Returns a test cluster for the resizer, with a volume of 1 GiB whose PVC requests `size`. The
+/// fake driver does not support ControllerExpandVolume, so only the kubelet expands volumes.
 async fn start_resizer(size: &str) -> TestCluster {
     start_resizer_with_capabilities(&[], size).await
 }

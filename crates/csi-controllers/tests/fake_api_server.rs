@@ -27,7 +27,7 @@ use tokio::sync::watch;
 #[derive(Clone)]
 pub(crate) struct FakeApiServer {
     state: Arc<Mutex<ApiServerState>>,
-    /// The channel that wakes all watches after each change.
+    /// The channel that wakes the fake API server's open watches after a stored object has changed.
     changed: watch::Sender<()>,
 }
 
@@ -41,19 +41,22 @@ struct ApiServerState {
     log: Vec<LoggedWrite>,
     /// The oldest resource version from which a watch can resume. Older watches get 410 Gone.
     oldest_version: usize,
-    /// A counter that is incremented to end all open watches.
+    /// A counter that a test increments to end all open watches of the fake API server. A watch
+    /// ends when the counter differs from its value at the start of the watch.
     watch_epoch: u64,
     faults: Vec<InjectedFault>,
-    /// The plural name of the resource whose watches are paused, if any. These watches send no
-    /// changes that are newer than the resource version `stalled_at_version`.
+    /// The resource, such as `persistentvolumes`, whose watches a test has stalled, if any. These
+    /// watches stay open, but send no changes after the resource version `stalled_at_version`.
     stalled_resource: Option<&'static str>,
     stalled_at_version: usize,
     /// The verb and resource of the requests that never get a response, such as
     /// `POST persistentvolumes`. This simulates an admission webhook that hangs.
     hanging_request: Option<&'static str>,
-    /// Whether each patch also changes an annotation of the object, as a mutating webhook can.
+    /// Whether the fake API server changes an annotation of each object that a client patches, to
+    /// simulate a mutating webhook.
     annotates_each_patch: bool,
-    /// Whether a watch from resource version 0 fails, as it does with an old etcd.
+    /// Whether the fake API server refuses watches from resource version 0, as a real API server
+    /// with an old etcd does.
     has_old_etcd: bool,
     /// The resources, API groups and API versions for which the server returns 404.
     missing_apis: Vec<&'static str>,
@@ -87,13 +90,15 @@ pub(crate) struct CrashPoint {
 /// An HTTP error that the fake API server returns for the next requests with a given verb and
 /// resource.
 pub(crate) struct InjectedFault {
-    /// The verb and resource of the requests that fail, such as `POST persistentvolumes`.
+    /// The verb and resource of the API requests that the test wants to fail, such as
+    /// `POST persistentvolumes`.
     pub(crate) request: &'static str,
     /// The HTTP status code to return.
     pub(crate) status: u16,
-    /// The number of requests that fail.
+    /// The number of matching requests that the fake API server will still fail with this error.
     pub(crate) times: usize,
-    /// Whether the server still applies the request, so that only the response is lost.
+    /// Whether the fake API server carries out the request before it returns the error, which
+    /// simulates a lost response.
     pub(crate) applies_request: bool,
 }
 
@@ -102,7 +107,8 @@ pub(crate) struct InjectedFault {
 #[derive(Clone, Copy)]
 struct RequestFault {
     status: u16,
-    /// Whether the server still applies the request, so that only the response is lost.
+    /// Whether the fake API server carries out the request before it returns the error, which
+    /// simulates a lost response.
     applies_request: bool,
 }
 
@@ -388,8 +394,7 @@ impl FakeApiServer {
 
 impl ApiServerState {
     /// Returns the error that the test has injected for a request, such as
-    /// `POST persistentvolumes`, if there is one. Reduces the number of times that this error is
-    /// still returned.
+    /// `POST persistentvolumes`, if there is one. Each call uses up one of the error's repetitions.
     fn take_injected_fault(&mut self, request: &str) -> Option<RequestFault> {
         let fault =
             self.faults.iter_mut().find(|fault| fault.request == request && fault.times > 0)?;

@@ -28,8 +28,8 @@ pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 pub(crate) struct FakeDriver {
     state: Arc<Mutex<FakeDriverState>>,
     pub(crate) readiness: ReadinessHandle,
-    /// Whether the calls that create, attach or expand a volume, or create a group snapshot, may
-    /// proceed. These calls wait while the value is false.
+    /// Whether the fake driver processes the calls that create, attach or expand a volume, or
+    /// create a group snapshot. A test sets the value to false to make these calls hang.
     are_calls_allowed: watch::Sender<bool>,
 }
 
@@ -54,8 +54,8 @@ struct FakeDriverState {
     last_secrets: HashMap<String, String>,
     /// The errors that the next calls return, one error for each call.
     errors: VecDeque<Status>,
-    /// The largest size in bytes that ControllerExpandVolume returns. A larger request still
-    /// succeeds, but with this size.
+    /// The largest size in bytes that ControllerExpandVolume returns. A request for more still
+    /// succeeds, but returns only this size.
     size_limit: Option<i64>,
     /// Whether the next ListVolumes call starts a list that never ends, because every page has a
     /// `next_token`.
@@ -109,10 +109,11 @@ impl FakeDriver {
         (driver, stop)
     }
 
-    /// Makes the next calls fail, each with the next of these errors.
+    /// Queues errors for the fake driver. Each of its next calls takes one error from the queue and
+    /// returns it.
     ///
-    /// DeleteVolume ignores the next error unless its message is `cannot delete`.
-    /// ControllerUnpublishVolume ignores the next error unless its message is `cannot detach`.
+    /// Two calls take only errors with a special message, and otherwise succeed: DeleteVolume takes
+    /// `cannot delete`, and ControllerUnpublishVolume takes `cannot detach`.
     pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
     }
@@ -160,8 +161,8 @@ impl FakeDriver {
         self.lock().attached.remove(volume).unwrap();
     }
 
-    /// Attaches a volume in the driver's storage without a CSI call, as a cloud may do after the
-    /// call has timed out.
+    /// Attaches a volume in the driver's storage without a CSI call. This simulates a cloud that
+    /// finishes an attach after ControllerPublishVolume has timed out.
     pub(crate) fn attach_without_call(&self, volume: &str, node_id: &str) {
         self.lock().attached.insert(volume.to_owned(), node_id.to_owned());
     }

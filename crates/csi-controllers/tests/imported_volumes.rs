@@ -8,8 +8,8 @@ use tonic::Status;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually, shared_volumes};
 
-/// Returns one cluster with local volumes and one cluster with shared storage. Each cluster has the
-/// pending PVC `data`.
+/// Returns two test clusters. In the first, the provisioner manages one node's local volumes. In
+/// the second, it manages all volumes of the cluster. Each cluster has a pending PVC named `data`.
 async fn start_local_and_shared_clusters() -> [TestCluster; 2] {
     let mut clusters = [
         TestCluster::start().await,
@@ -27,8 +27,9 @@ fn provisioned_pv_name(cluster: &TestCluster) -> String {
     format!("pvc-{}", cluster.pvc("data")["metadata"]["uid"].as_str().unwrap())
 }
 
-/// Creates a handwritten PV named `by-hand`, as an administrator would. The PV has the volume
-/// handle that the driver gives to the PVC `data`, and its `claimRef` names the PVC `pvc_name`.
+/// Creates a PV named `by-hand`, as an administrator would for an existing volume. The PV refers to
+/// the volume that the driver creates for the PVC named `data`, but its `claimRef` names
+/// `pvc_name`.
 pub(crate) fn import_volume(cluster: &TestCluster, pvc_name: &str, reclaim_policy: &str) {
     let node = json!({"key": TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
     let handle = format!("vol-{}", provisioned_pv_name(cluster));

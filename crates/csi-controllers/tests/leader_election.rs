@@ -19,8 +19,8 @@ const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=50ms";
 const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=20ms \
     --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
-/// Returns two replicas with leader election, each with a driver of its own. Their controllers are
-/// not started yet.
+/// Returns two replicas of the controllers with leader election, each with a fake driver of its
+/// own. The controllers are not started yet.
 ///
 /// Both replicas use the API server of the first replica, so tests create and read all objects
 /// there.
@@ -52,7 +52,7 @@ fn lease(cluster: &TestCluster) -> Value {
     cluster.api.get("leases", "disk-acme-io").unwrap_or_default()
 }
 
-/// Waits until the API server has received six more updates of the Lease.
+/// Waits until the leader has renewed its Lease six more times.
 async fn wait_for_renewals(cluster: &TestCluster) {
     let before = cluster.api.request_count("PUT leases");
     eventually("the Lease is renewed", || cluster.api.request_count("PUT leases") > before + 5)

@@ -34,8 +34,8 @@ async fn bind_pvc_on_node(cluster: &TestCluster, pvc_name: &str, node: &str, han
     eventually("the PVC is bound", || cluster.is_bound(pvc_name)).await;
 }
 
-/// Returns a test cluster with a PVC named `clone` whose selected node is `node-1`. Its data source
-/// is a PVC with a volume on `source_node`. The first CreateVolume call will fail with `code`.
+/// Returns a test cluster with a PVC named `clone`, whose first CreateVolume call will fail with
+/// `code`. The PVC's selected node is `node-1`, and the volume to clone is on `source_node`.
 ///
 /// If `is_central` is true, one provisioner manages the volumes of all nodes.
 async fn start_with_refused_clone(source_node: &str, is_central: bool, code: Code) -> TestCluster {

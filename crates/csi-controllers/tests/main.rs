@@ -303,12 +303,12 @@ fn bind_or_release_pv(api: &FakeApiServer, pv: &Value) {
     }
 }
 
-/// Checks that the controllers finish their work after a crash at any of their API requests.
+/// Checks that the controllers finish their work even if they crash at any one of their API
+/// requests.
 ///
-/// For each N, this function gets a new cluster from `prepare`, crashes the controllers at request
-/// N, restarts them, and waits until `is_done` is true. Each N is tried twice. The first time, the
-/// API server ignores request N. The second time, the API server carries out the request, but the
-/// response is lost.
+/// For each request, this function gets a new cluster from `prepare`, crashes the controllers at
+/// that request, restarts them, and waits until `is_done` is true. It does so twice: once the API
+/// server ignores the request, and once it carries out the request but the response is lost.
 async fn crash_at_each_request(
     prepare: impl AsyncFn() -> TestCluster,
     is_done: impl Fn(&TestCluster) -> bool,

@@ -29,8 +29,8 @@ const NODE: &str = "node-1";
 const IDENTITY_ANNOTATION: &str = "csi-identity.github.io/disk.acme.io";
 const STARTUP_TAINT: &str = "disk.acme.io/not-ready";
 
-/// A fake API server with the Node and CSINode `node-1`. A test can start a CSI driver for this
-/// node, and the agent that registers the driver with the kubelet.
+/// A test fixture with a fake API server that has a Node and a CSINode named `node-1`. A test can
+/// start a CSI driver for this node, and an agent that registers the driver with the kubelet.
 struct TestNode {
     api: FakeApiServer,
     /// The client configuration for connecting to the fake API server.
@@ -58,8 +58,8 @@ impl TestNode {
         node
     }
 
-    /// Creates or replaces the Node with two taints: the taint that must be removed once the driver
-    /// is ready, and an unrelated taint that must stay.
+    /// Creates or replaces the Node `node-1` with two taints: a startup taint that must be removed
+    /// once the driver is ready, and an unrelated taint that must stay.
     fn put_node(&self, uid: &str) {
         let spec = json!({"taints": [{"key": STARTUP_TAINT}, {"key": "other"}]});
         self.api.put("nodes", json!({"metadata": {"name": NODE, "uid": uid}, "spec": spec}));
@@ -91,9 +91,9 @@ impl TestNode {
         RunningDriver { readiness, keep_running, task }
     }
 
-    /// Starts the agent that runs beside the driver. It offers the driver to the kubelet for
-    /// registration, writes the driver's version and readiness into an annotation of the CSINode,
-    /// and removes the Node's `not-ready` taint.
+    /// Starts csi-identity's agent, which runs beside a driver. The agent offers the driver to the
+    /// kubelet for registration, writes the driver's version and readiness into an annotation of
+    /// the CSINode, and removes the Node's `not-ready` taint.
     async fn start_agent(&self) -> Controllers {
         let agent_options = AgentOptions {
             register: true,

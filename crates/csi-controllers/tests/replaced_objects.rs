@@ -12,8 +12,8 @@ use crate::{TestCluster, eventually};
 /// The name that Kubernetes gives to the VolumeAttachment of the volume handle `data` on `node-1`.
 const HASHED_ATTACHMENT_NAME: &str =
     "csi-47a4ef29614bb63ad7f6283db1daf37e7af062b4567c32322095324e94fb4559";
-/// The text of the event which warns that the volume may still be attached to the machine that
-/// `node-1` had before it was replaced.
+/// The text of the event which warns that the volume `data` might still be attached to the old
+/// machine of `node-1`, after a test has replaced that machine.
 const LEAK_WARNING: &str = "volume data may still be attached to id of node-1";
 
 /// Deletes an object at once by removing its finalizers, as an impatient administrator would.
@@ -229,8 +229,8 @@ async fn force_deleting_a_volume_attachment_during_its_attach_causes_a_warning_a
     }
 }
 
-/// Returns a running cluster with a PVC whose CreateVolume call has timed out for `node-1`, and for
-/// which the scheduler has then selected `node-2`.
+/// Returns a running test cluster in which CreateVolume for a PVC has timed out on `node-1`, and
+/// the PVC's selected node has then changed to `node-2`.
 ///
 /// The next CreateVolume calls fail with `errors`.
 async fn start_with_pvc_moved_after_timeout(

@@ -11,8 +11,9 @@ use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, crash_at_each_request, eventually};
 
-/// Returns a cluster that is configured to run one controller for shared storage. The cluster has
-/// `node-1` in zone `a`, `node-2` in zone `b`, and the Secrets `data` and `attach`.
+/// Returns a test cluster that is configured to run only `controller`, for volumes that are not
+/// local to a node. The cluster has `node-1` in zone `a`, `node-2` in zone `b`, and Secrets named
+/// `data` and `attach`.
 pub(crate) async fn start_shared_cluster(controller: Controller) -> TestCluster {
     let mut cluster = TestCluster::start_with_capabilities(&[
         ControllerCapability::PublishUnpublishVolume,

@@ -63,8 +63,8 @@ impl DiskReference {
     }
 }
 
-/// Returns the annotations that have to change so that a VolumeAttachment stores a volume handle,
-/// its Secret and a CSI node ID. A value of None removes the annotation.
+/// Returns the annotation changes that make a VolumeAttachment store the given volume handle,
+/// Secret name and CSI node ID. In the result, a value of None removes the annotation.
 ///
 /// The map is empty if the annotations are already correct.
 pub(super) fn annotation_changes(
@@ -86,8 +86,8 @@ pub(super) fn annotation_changes(
     changes
 }
 
-/// Returns the reason why a VolumeAttachment's annotations may have been copied from another
-/// object, for example from another cluster. Returns None if the annotations can be trusted.
+/// Returns the reason to suspect that a VolumeAttachment is a copy, for example one restored from
+/// the backup of another cluster. Returns None if its annotations can be trusted.
 pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Option<&'static str> {
     let annotations = attachment.annotations();
     if let Some(recorded_uid) = annotations.get(ATTACHMENT_UID_ANNOTATION) {
@@ -133,11 +133,10 @@ pub(super) fn pv_has_other_disk(attachment: &VolumeAttachment, pv: &PersistentVo
         && pv.creation_timestamp() >= attachment.creation_timestamp()
 }
 
-/// Returns whether a VolumeAttachment may have been created for a volume handle, judging by the
-/// VolumeAttachment's name.
+/// Returns whether the name of a VolumeAttachment fits a volume handle.
 ///
 /// Kubernetes names the object `csi-HASH`, with a hash of the handle, the driver name and the node
-/// name. If the name has any other form, the result is true for every handle.
+/// name. A name of any other form fits every handle.
 pub(super) fn name_matches_handle(attachment: &VolumeAttachment, handle: &str) -> bool {
     let name = attachment.name_any();
     let Some(hash) = name.strip_prefix("csi-").filter(|hash| hash.len() == 64) else { return true };

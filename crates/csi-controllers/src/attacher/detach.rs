@@ -87,11 +87,11 @@ impl AttachmentReconciler {
         Ok(())
     }
 
-    /// Looks up the namespace of the PVC whose volume has failed to detach, and stores that
-    /// namespace with the failed call. A storage outage is reported only if calls fail for several
+    /// Tells the detection of storage outages which namespace a failed detach belongs to. This is
+    /// the namespace of the volume's PVC. An outage is reported only if calls fail for several
     /// namespaces.
     ///
-    /// The lookup happens only after a failure, so that a successful detach does not have to read
+    /// This function runs only after a failure, so that a successful detach does not have to read
     /// the PV.
     async fn record_pvc_namespace(&self, attachment: &VolumeAttachment) {
         if !call_tracking::has_call_namespace()
@@ -101,11 +101,11 @@ impl AttachmentReconciler {
         }
     }
 
-    /// Warns that a volume may still be attached, if its VolumeAttachment was removed before the
-    /// attacher had detached the volume.
+    /// Emits a warning event if a VolumeAttachment has disappeared before the attacher detached its
+    /// volume.
     ///
-    /// Somebody may have removed the finalizer, or the deletion may have begun just before the
-    /// finalizer was added.
+    /// This happens if somebody removes the attacher's finalizer by hand, or if the deletion began
+    /// just before that finalizer was added.
     pub(super) fn report_unless_detached(&self, attachment: &VolumeAttachment) {
         let driver = &self.context.driver;
         let finalizers = attachment.finalizers();
@@ -122,8 +122,9 @@ impl AttachmentReconciler {
         }
     }
 
-    /// Warns that a disk may still be attached to a node's former machine. The warning is emitted
-    /// if the VolumeAttachment's annotations contain a CSI node ID other than `current_node_id`.
+    /// Emits a warning event if a disk might still be attached to a machine that had the node's
+    /// name earlier. That is the case if the VolumeAttachment's annotations contain a CSI node ID
+    /// other than `current_node_id`.
     pub(super) fn report_earlier_machines(
         &self,
         attachment: &VolumeAttachment,
@@ -137,7 +138,8 @@ impl AttachmentReconciler {
         self.report_leak(attachment, Some(disk), &earlier_node_ids, reason);
     }
 
-    /// Emits a warning that a disk may still be attached to the given machines, if there are any.
+    /// Emits a warning event that a disk might still be attached to `machines`, which are CSI node
+    /// IDs. Does nothing if `machines` is empty.
     fn report_leak(
         &self,
         attachment: &VolumeAttachment,
@@ -164,9 +166,9 @@ impl AttachmentReconciler {
     /// Chooses the volume handle and the CSI node ID for detaching the volume of a
     /// VolumeAttachment. If no safe choice exists, emits a warning event and returns None.
     ///
-    /// Normally the handle comes from the PV, and the node ID comes from the CSINode. If only one
-    /// of these two values is available, the other value comes from the VolumeAttachment's
-    /// annotations. The annotations are not used if they may have been copied from another cluster.
+    /// The handle comes from the PV, and the node ID from the CSINode. If one of these two objects
+    /// is gone, its value comes from the VolumeAttachment's annotations, provided that they can be
+    /// trusted.
     async fn detach_target(
         &self,
         attachment: &VolumeAttachment,
@@ -204,7 +206,7 @@ impl AttachmentReconciler {
         Ok(None)
     }
 
-    /// Warns that a disk may still be attached, because the attacher has skipped the detach.
+    /// Warns that a disk might still be attached, because the attacher has skipped the detach.
     /// `reason` says why the detach would not have been safe.
     fn report_skipped_detach(
         &self,

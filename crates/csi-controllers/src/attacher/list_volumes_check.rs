@@ -116,8 +116,8 @@ pub(super) fn start(
     });
 }
 
-/// Gives the reconciler the VolumeAttachments whose status differs from the driver's ListVolumes
-/// response, and adds each of them to the work queue.
+/// Adds the VolumeAttachments whose status differs from the driver's ListVolumes response to the
+/// attacher's work queue, and stores the differences in `reconciler`.
 fn queue_mismatches(
     mismatches: HashMap<ObjectId, AttachmentMismatch>,
     reconciler: &AttachmentReconciler,
@@ -230,7 +230,8 @@ impl ComparisonInputs {
         Some(published_node_ids.iter().any(|published_id| **published_id == *node_id))
     }
 
-    /// Returns the CSI node ID of a VolumeAttachment's node, or None if the ID is unknown.
+    /// Returns the CSI node ID of the node that a VolumeAttachment names, or None if the ID is
+    /// unknown.
     fn node_id_of(&self, expected: &ExpectedAttachment) -> Option<Box<str>> {
         // The CSINode takes precedence, because another machine may have the node's name by now.
         if let Some(registered_node_id) = self.node_ids.get(&expected.node_name) {
@@ -242,8 +243,8 @@ impl ComparisonInputs {
         if may_use_recorded_id { expected.recorded_node_id.clone() } else { None }
     }
 
-    /// Returns the volume handle of a PV from the in-memory index of PVs, or None if the PV is not
-    /// in the index. Logs a warning if the PV is missing although all PVs have been listed.
+    /// Returns the volume handle of a PV, or None if the attacher's watch has not reported that PV.
+    /// Logs a warning if the PV is missing although the watch has listed all PVs.
     fn handle_of_pv(&self, pv: &str) -> Option<Box<str>> {
         let disk = self.disks.get(pv);
         if disk.is_none() && self.disks.is_complete() {

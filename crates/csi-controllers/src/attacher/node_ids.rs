@@ -16,8 +16,9 @@ use crate::runtime::context::ControllerContext;
 
 /// How long the attacher caches a node's CSI node ID.
 ///
-/// When a node is drained, all its volumes are detached at once, and can then share one read of the
-/// CSINode. The time is as short as the usual delay of a watch.
+/// When a node is drained, all its volumes are detached at once, and those detaches can share one
+/// read of the CSINode. The time is so short that the cache is no more outdated than a watch
+/// usually is.
 const NODE_ID_MAX_AGE: Duration = Duration::from_millis(500);
 
 /// A very short-lived cache of the CSI node ID of each node, by node name. The attacher uses this
@@ -43,8 +44,8 @@ impl NodeIdCache {
         lookup.get_or_try_init(read).await.cloned()
     }
 
-    /// Returns the cache entry for a node's CSI node ID, and creates an empty entry if there is
-    /// none. All expired entries are removed first.
+    /// Returns the entry for a node in the cache of CSI node IDs, and creates an empty entry if
+    /// there is none. All expired entries are removed first.
     fn shared_lookup(&self, node_name: &str) -> NodeIdLookup {
         let mut lookups = self.0.lock();
         lookups.retain(|_, (started_at, _)| started_at.elapsed() < NODE_ID_MAX_AGE);

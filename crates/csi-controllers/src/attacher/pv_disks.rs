@@ -26,11 +26,12 @@ struct PvDisk {
 }
 
 impl PvDiskIndex {
-    /// Creates an index of the volume handle and Secret of each PV. The watch of PVs keeps the
-    /// index up to date.
+    /// Creates an in-memory index of the volume handle and Secret of each PV, which a watch keeps
+    /// up to date.
     ///
-    /// PVs without the attacher's finalizer are indexed only if `includes_unprotected` is true.
-    /// They are needed only to compare VolumeAttachments with the driver's ListVolumes response.
+    /// If `includes_unprotected` is true, the index also has the PVs that lack the attacher's
+    /// finalizer. Those PVs are needed only to compare VolumeAttachments with the driver's
+    /// ListVolumes response.
     pub(super) fn watch(
         driver: &Arc<DriverInfo>,
         includes_unprotected: bool,
@@ -54,19 +55,18 @@ impl PvDiskIndex {
         Self(disks)
     }
 
-    /// Returns whether the initial list of all PVs has finished, so that no PV is missing from the
-    /// index.
+    /// Returns whether the watch that fills this index has received its initial list of all PVs.
     pub(super) fn is_complete(&self) -> bool {
         self.0.is_complete()
     }
 
-    /// Returns the volume handle and Secret of a PV, or None if the PV is not in the index.
+    /// Returns the volume handle and Secret of a PV, or None if this index does not contain the PV.
     pub(super) fn get(&self, pv_name: &str) -> Option<DiskReference> {
         self.0.get(pv_name).map(|entry| entry.disk)
     }
 
-    /// Returns the volume handle and Secret of a PV. Returns None if the PV lacks the attacher's
-    /// finalizer or is not in the index.
+    /// Returns the volume handle and Secret of a PV that is protected by the attacher's finalizer.
+    /// Returns None if the PV lacks that finalizer, or if this index does not contain the PV.
     pub(super) fn get_if_protected(&self, pv_name: &str) -> Option<DiskReference> {
         self.0.get(pv_name).filter(|entry| entry.has_finalizer).map(|entry| entry.disk)
     }

@@ -93,8 +93,9 @@ fn watch_storage_classes(context: &ControllerContext, watches: &mut SharedWatche
 /// Watches this process's CSIStorageCapacity objects, and returns an index of their resource
 /// versions.
 ///
-/// If one of the objects is deleted, it is created again. This is needed because Kubernetes deletes
-/// the objects of the driver's old pod when that pod is replaced.
+/// The deletion of an object triggers an update that creates the object again. This is needed
+/// because Kubernetes deletes the objects together with their owner, for example when the driver's
+/// pod is replaced.
 fn watch_capacity_objects(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -224,8 +225,9 @@ impl CapacityPublisher {
         }
     }
 
-    /// Returns whether the CSIStorageCapacity objects and topology segments in `state` are still
-    /// valid after `changes`, so that they need not be read from the API server again.
+    /// Returns whether the cached CSIStorageCapacity objects and topology segments in `state` can
+    /// be used for the next update. Returns false if `changes` requires reading them from the API
+    /// server again.
     fn can_reuse(&self, state: &CapacityState<'_>, changes: &[CapacityChange]) -> bool {
         if changes.contains(&CapacityChange::CapacityObjects) {
             return false;

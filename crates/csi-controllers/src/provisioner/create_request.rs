@@ -56,9 +56,9 @@ pub(super) struct ProvisioningRequest {
     /// The node that is selected for the PVC, usually by the scheduler.
     #[serde(rename = "node")]
     pub(super) selected_node: Option<String>,
-    /// The topologies, such as zones, in which the driver may create the volume. The field is None
-    /// if there is no restriction, or if the provisioner manages only the local volumes of one
-    /// node.
+    /// The topologies, such as zones, in which the driver is allowed to create the volume. The
+    /// field is None if there is no restriction, or if the provisioner manages only the local
+    /// volumes of one node.
     #[serde(rename = "places")]
     pub(super) topology: Option<Arc<AccessibilityRequirements>>,
     pub(super) secrets: VolumeSecretRefs,
@@ -71,11 +71,11 @@ pub(super) struct ProvisioningRequest {
     /// They were made before the PVC's selected node changed or its StorageClass was replaced.
     #[serde(rename = "earlier", default, skip_serializing_if = "Vec::is_empty")]
     pub(super) earlier_calls: Vec<ProvisioningRequest>,
-    /// Whether it is certain that the volume has never had a PV. If true, no pod can have used the
-    /// volume.
+    /// Whether the volume that CreateVolume creates has certainly never had a PV. If true, no pod
+    /// can have used the volume.
     ///
-    /// The field is set to false just before the PV is created. It is also false if it is missing
-    /// from a file that an older release has saved.
+    /// The field becomes false just before the PV is created. It is also false in a request that an
+    /// older release has saved without this field.
     #[serde(default)]
     pub(super) never_had_pv: bool,
     /// The volume from a successful CreateVolume response. It is kept in memory until its PV has
@@ -171,8 +171,8 @@ impl ProvisioningRequest {
         })
     }
 
-    /// Returns the namespace, name and UID of the PVC for which the volume is created. That PVC may
-    /// no longer exist.
+    /// Returns the namespace, name and UID of the PVC for which the volume is created. That PVC
+    /// might no longer exist.
     pub(super) fn pvc_id(&self) -> ObjectId {
         ObjectId::from(&self.pvc_ref)
     }
@@ -342,7 +342,8 @@ impl ProvisioningRequest {
     /// Returns the topology requirement for CreateVolume.
     ///
     /// If this provisioner manages the local volumes of one node, the requirement is that node's
-    /// topology. The function then fails if the StorageClass does not allow the node.
+    /// topology. The function then fails if the StorageClass's `allowedTopologies` exclude that
+    /// node.
     fn topology_requirement(
         &self,
         driver: &DriverInfo,

@@ -102,14 +102,15 @@ pub(super) struct RequestedVolume<'a> {
     pub(super) namespace: &'a str,
     pub(super) size_bytes: i64,
     pub(super) volume_mode: &'a str,
-    /// Whether a snapshot may always be restored with a different volume mode (`Block` or
+    /// Whether every snapshot is allowed to be restored with a different volume mode (`Block` or
     /// `Filesystem`) than its source had. If false, the VolumeSnapshotContent must allow the change
     /// with an annotation.
     pub(super) may_convert_mode: bool,
 }
 
 impl ResolvedSource {
-    /// Reads the source of a clone or restore, and checks that it can be copied to the new volume.
+    /// Reads the PVC to clone or the VolumeSnapshot to restore, and checks that its data can be
+    /// copied into the new volume `target`.
     pub(super) async fn resolve(
         client: &Client,
         kind: SourceKind,
@@ -123,12 +124,13 @@ impl ResolvedSource {
         }
     }
 
-    /// Returns the ID of the source PVC or VolumeSnapshot.
+    /// Returns the namespace, name and UID of the PVC to clone or the VolumeSnapshot to restore.
     pub(super) fn id(&self) -> ObjectId {
         ObjectId { key: self.key.clone(), uid: self.uid.clone() }
     }
 
-    /// Converts the source into the `volume_content_source` of a CreateVolume request.
+    /// Builds the `volume_content_source` of a CreateVolume request, which names the volume to
+    /// clone or the snapshot to restore.
     pub(super) fn to_content_source(&self) -> VolumeContentSource {
         let handle = self.handle.clone();
         let source = match self.kind {
@@ -206,7 +208,8 @@ fn is_deleted_without_finalizer(object: &impl ResourceExt, finalizer: &str) -> b
         && !object.finalizers().iter().any(|name| name == finalizer)
 }
 
-/// Checks that a VolumeSnapshot can be restored to the new volume, and returns the snapshot handle.
+/// Checks that a VolumeSnapshot can be restored into the new volume `target`, and returns the
+/// snapshot handle.
 fn check_restore_source(
     snapshot: &VolumeSnapshot,
     content: Option<&SnapshotContent>,
@@ -257,7 +260,8 @@ fn check_restore_source(
     Ok(handle)
 }
 
-/// Checks that a PVC can be cloned to the new volume, and returns the source's volume handle.
+/// Checks that a PVC can be cloned into the new volume `target`, and returns the volume handle of
+/// that PVC's PV.
 fn check_clone_source(
     pvc: &PersistentVolumeClaim,
     pv: Option<&PersistentVolume>,

@@ -41,8 +41,9 @@ use crate::volumes::csi_conversion;
 use crate::volumes::driver_info::{DRIVER_NAME_LABEL, DriverInfo};
 use crate::volumes::secrets::{self, PlaceholderValues};
 
-/// How long a local volume may still be mounted after its PV was released. Kubernetes releases the
-/// PV a moment before the kubelet has unmounted the volume.
+/// How long after the release of a local PV the provisioner assumes that a FAILED_PRECONDITION from
+/// DeleteVolume is temporary. Kubernetes releases the PV a moment before the kubelet has unmounted
+/// the volume.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often the provisioner checks whether its initial list of all PVs is complete. No volume is
 /// deleted before then.
@@ -51,18 +52,19 @@ const LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// deletion of the VolumeAttachment triggers the check earlier.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The annotation that a node's provisioner writes when it labels a PV as belonging to that node.
-/// The value is the PV's UID.
+/// The PV annotation that shows that a node has already labelled this PV as its own. The value is
+/// the PV's UID, so that an annotation copied from another PV can be recognized.
 ///
-/// Other nodes do not label a PV whose annotation matches its UID. Otherwise, two nodes with the
-/// same topology would keep overwriting each other's labels.
+/// Other nodes do not label the PV again. Otherwise, two nodes with the same topology would keep
+/// overwriting each other's labels.
 const LABELLED_UID_ANNOTATION: &str = "csi-identity/labelled-uid";
 
-/// The name under which failures to change a PV's finalizer or labels are tracked. These failures
-/// get the event reason `VolumeFailedUpdate` instead of `VolumeFailedDelete`.
+/// The name of the reconcile step that changes a PV's finalizer or labels. A failure in this step
+/// gets the event reason `VolumeFailedUpdate` instead of `VolumeFailedDelete`.
 const UPDATE_STEP: &str = "update";
 
-/// Starts the reconciler that deletes volumes, and feeds its queue from the watch of PVs.
+/// Starts the reconciler that deletes the volumes of released PVs. A watch of PVs fills its work
+/// queue.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let driver_attaches =
         context.driver.has_capability(ControllerCapability::PublishUnpublishVolume);
@@ -87,7 +89,8 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     }));
 }
 
-/// The reconciler that deletes the volumes of released PVs, and updates finalizers and labels.
+/// The reconciler that deletes the volumes of released PVs, and updates the finalizers and labels
+/// of PVs.
 struct DeletionReconciler {
     context: ControllerContext,
     /// The PVs that have a VolumeAttachment, or None if the driver does not attach volumes.
@@ -141,10 +144,10 @@ fn next_step(pv: &PersistentVolume, driver: &DriverInfo, uses_finalizer: bool) -
     }
 }
 
-/// Returns whether a node's provisioner has labelled a PV as its own since the PV was created.
+/// Returns whether the provisioner of some node has labelled this PV object as its own.
 ///
-/// Labels that were copied from an earlier PV, for example from a backup, do not count. They are
-/// detected because the UID that was saved with them differs from the PV's UID.
+/// Labels that were copied from an earlier PV, for example from a backup, do not count: the
+/// annotation that is written together with the labels then has the UID of that earlier PV.
 fn is_labelled_since_creation(pv: &PersistentVolume) -> bool {
     let labelled_uid = pv.annotations().get(LABELLED_UID_ANNOTATION);
     pv.labels().contains_key(DRIVER_NAME_LABEL)
@@ -213,8 +216,8 @@ impl Reconciler for DeletionReconciler {
 impl DeletionReconciler {
     /// Calls DeleteVolume for the volume of a released PV.
     ///
-    /// If another PV refers to the same volume and still needs it, this function skips the call,
-    /// emits a warning event, and succeeds.
+    /// If another PV still needs the same volume, this function only emits a warning event and
+    /// returns Ok.
     async fn delete_in_driver(&self, pv: &PersistentVolume) -> Result<(), ReconcileError> {
         let ControllerContext {
             client,
@@ -282,9 +285,9 @@ impl DeletionReconciler {
         Ok(())
     }
 
-    /// Returns the name of a PV that prevents the deletion of a volume, or None if there is no such
-    /// PV. A PV of that volume prevents the deletion if it has a VolumeAttachment, is not released,
-    /// or has a reclaim policy other than `Delete`.
+    /// Returns the name of a PV that still uses the volume `volume_id`, or None if no PV does. A PV
+    /// counts as a user unless it is released, has the reclaim policy `Delete`, and has no
+    /// VolumeAttachment.
     ///
     /// Fails with `ReconcileError::Conflict` until the initial list of all PVs is complete.
     async fn find_pv_using_volume(

@@ -40,10 +40,10 @@ use crate::volumes::driver_info::DRIVER_NAME_LABEL;
 /// capacity. By then, most PVCs have a selected node, and a new StorageClass has its
 /// CSIStorageCapacity objects.
 ///
-/// The choice of the nodes that emit the warning is cached for the same time.
+/// A node also caches for this long whether it is one of the nodes that emit this warning.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// The number of nodes that emit a warning event for a PVC for which no node has capacity. More
-/// than one node is used, because a node may be down.
+/// than one node is used, because a node might be down.
 const REPORTING_NODES: u32 = 3;
 /// The delay between the warning events that different nodes emit for the same PVC, when no node
 /// has capacity for that PVC.
@@ -51,7 +51,7 @@ const DELAY_PER_REPORTING_NODE: Duration = Duration::from_secs(2 * 60);
 /// The largest number of PVCs without a selected node that a node's provisioner keeps in memory.
 /// Any further PVCs get no warning event about missing capacity.
 ///
-/// The limit is needed because a cluster can have many of these PVCs, and they may all belong to
+/// The limit is needed because a cluster can have many of these PVCs, and they might all belong to
 /// other drivers.
 const MAX_TRACKED_PVCS: usize = 200;
 
@@ -93,16 +93,19 @@ struct NoCapacityReporter {
     /// The PVCs for which the scheduler has not selected a node yet, each with the name of its
     /// StorageClass.
     waiting_pvcs: Mutex<HashMap<ObjectId, String>>,
-    /// A cache of this node's position among the nodes that warn about a StorageClass without
-    /// capacity, by StorageClass name. Each entry has the time when it was computed, and the
-    /// position from 0, or None if this node emits no warning.
+    /// A cache of this node's rank for each StorageClass name, with the time when the rank was
+    /// computed.
+    ///
+    /// If a StorageClass has no capacity, a few nodes warn about it one after another. The rank is
+    /// this node's position in that order, counted from 0, or None if this node does not warn.
     ranks: PriorityMutex<HashMap<String, (Instant, Option<u32>)>>,
 }
 
-/// The warning that this node will emit for the PVCs of a StorageClass without capacity.
+/// A warning that no node has capacity for a StorageClass, which this node will emit as an event
+/// for the waiting PVCs.
 struct NoCapacityReport {
-    /// The number of other nodes that emit the warning about missing capacity before this node
-    /// does.
+    /// The number of nodes that warn about a StorageClass without capacity before this node does. A
+    /// few nodes emit this warning, one after another.
     rank: u32,
     message: String,
 }
@@ -142,9 +145,9 @@ impl Reconciler for NoCapacityReporter {
 }
 
 impl NoCapacityReporter {
-    /// Updates the set of PVCs that wait for the scheduler, after a watch event for one PVC.
-    /// Returns whether that PVC is now in the set, and so may need a warning about missing
-    /// capacity.
+    /// Handles a watch event for a PVC: remembers the PVC if it waits for the scheduler, and
+    /// otherwise forgets it. Returns true if the PVC is remembered, so that it can later get a
+    /// warning about missing capacity.
     fn track_pvc(&self, pvc: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let id = ObjectId::from_object(pvc);
         let mut waiting_pvcs = self.waiting_pvcs.lock();
@@ -160,10 +163,10 @@ impl NoCapacityReporter {
         true
     }
 
-    /// Builds the warning that explains why a StorageClass has no capacity.
+    /// Builds the warning that explains why no node has capacity for a StorageClass.
     ///
-    /// Returns None if some node may have free space, or if this node is not one of the few nodes
-    /// that emit the warning.
+    /// Returns None if some node might have free space. Also returns None if other nodes are
+    /// responsible for the warning, because only a few nodes emit it.
     async fn prepare_report(
         &self,
         class_name: &str,
@@ -186,10 +189,10 @@ impl NoCapacityReporter {
         Ok(Some(NoCapacityReport { rank, message }))
     }
 
-    /// Returns this node's position, counted from 0, among the nodes that warn about a StorageClass
-    /// without capacity. Returns None if this node should emit no warning.
+    /// Returns the result of [`Self::reporting_rank`], from a cache if possible.
     ///
-    /// A recent result of [`Self::reporting_rank`] is reused.
+    /// If a StorageClass has no capacity, a few nodes warn about it one after another. The rank is
+    /// this node's position in that order, counted from 0, or None if this node does not warn.
     async fn cached_reporting_rank(&self, class_name: &str) -> Result<Option<u32>, ReconcileError> {
         let mut ranks = self.ranks.lock().await;
         ranks.retain(|_, (computed_at, _)| computed_at.elapsed() < REPORT_DELAY);
@@ -201,9 +204,9 @@ impl NoCapacityReporter {
         Ok(rank)
     }
 
-    /// Returns this node's position, counted from 0, among the nodes that warn about a StorageClass
-    /// without capacity. These are the nodes of the first few CSIStorageCapacity objects of the
-    /// StorageClass.
+    /// Returns this node's position, counted from 0, in the order in which nodes warn that a
+    /// StorageClass has no capacity. Only the nodes of the first few CSIStorageCapacity objects of
+    /// the StorageClass warn.
     ///
     /// Returns None if this node is not one of those nodes, or if some node has free space.
     async fn reporting_rank(&self, class_name: &str) -> Result<Option<u32>, ReconcileError> {

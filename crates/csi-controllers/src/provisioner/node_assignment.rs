@@ -40,8 +40,9 @@ use crate::volumes::driver_info::LocalNode;
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::check_allowed_topologies;
 
-/// The average delay between the attempts of two nodes to select themselves for the same PVC. The
-/// delay lets the other nodes see the first node's change before they send their own requests.
+/// The average time between the attempts of two nodes to become the selected node of the same PVC.
+/// The nodes try one after another, so that later nodes see the first node's success and send no
+/// request.
 const NODE_SLOT_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest time that a node waits before it checks again whether it has enough free space for a
 /// pending PVC.
@@ -50,8 +51,10 @@ const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// the average interval for the whole cluster: the nodes take turns, so each node checks less
 /// often.
 const SELECTED_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the provisioners check that the node that emits the warning events for a PVC still
-/// exists. This is the average interval for the whole cluster: each node checks less often.
+/// How often the provisioners check that the reporter of a PVC still exists. The reporter is the
+/// one node that emits warning events while no node can provision the PVC.
+///
+/// This is the average interval for the whole cluster: each node checks less often.
 const REPORTER_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Starts the reconciler that assigns PVCs to nodes, if this process manages the local volumes of
@@ -104,11 +107,12 @@ struct PendingPvc {
     /// A random number from 0 to 1 that scales how long this node waits before it acts on the PVC.
     /// It keeps the nodes from all sending their requests at the same time.
     slot: f64,
-    /// The number of times that this node was the PVC's selected node and was then removed or
-    /// replaced, for example because CreateVolume found no free space.
+    /// The number of times that this node was selected for the PVC and then lost that selection,
+    /// for example because CreateVolume found no free space.
     failed_selections: u32,
-    /// Whether the previous check newly found that the PVC's selected node is gone or does not run
-    /// the driver. If the next check finds this too, the PVC goes back to the scheduler at once.
+    /// Whether the last check of the PVC's selected node found, for the first time, that the node
+    /// is gone or does not run the driver. If a second check confirms this, the PVC goes back to
+    /// the scheduler.
     node_was_unusable: bool,
 }
 
@@ -139,8 +143,8 @@ impl Reconciler for NodeAssignmentReconciler {
 impl NodeAssignmentReconciler {
     /// Updates the in-memory map of pending PVCs after a watch event for one PVC.
     ///
-    /// Returns true if the PVC is a pending PVC of this driver, and its selected node is either
-    /// unset or another node.
+    /// Returns true if the PVC needs a check: it is a pending PVC of this driver, and this node is
+    /// not its selected node.
     fn track_pvc(&self, pvc: &PersistentVolumeClaim, is_deleted: bool) -> bool {
         let id = ObjectId::from_object(pvc);
         let mut pending_pvcs = self.pending_pvcs.lock();
@@ -211,10 +215,12 @@ impl NodeAssignmentReconciler {
         Err(format!("no node can provision the PVC; on node {node}: {reason}").into())
     }
 
-    /// Tries to make this node the only node that emits warning events for a PVC that no node can
-    /// provision. The choice is stored in an annotation of the PVC.
+    /// Tries to make this node the reporter of a PVC, by writing the node's name into an annotation
+    /// of the PVC. The reporter is the one node that emits warning events while no node can
+    /// provision the PVC.
     ///
-    /// Returns false if another node already has this role and may still be running.
+    /// Returns whether this node is now the reporter. Another reporter is replaced only if it is
+    /// certainly gone or no longer runs the driver.
     async fn try_become_reporter(
         &self,
         id: &ObjectId,
@@ -250,12 +256,12 @@ impl NodeAssignmentReconciler {
         .await
     }
 
-    /// Returns whether this node should set itself as the selected node of a PVC, and so provision
-    /// the volume.
+    /// Returns whether this node should make itself the selected node of a PVC.
     ///
-    /// Returns false if the StorageClass does not have immediate binding, or if
-    /// `--node-deployment-immediate-binding` is off. Fails with the reason if this node cannot
-    /// provision the volume, for example for lack of free space.
+    /// - `Ok(true)`: this node can create the volume.
+    /// - `Ok(false)`: nodes do not select themselves for this PVC, because its StorageClass waits
+    ///   for a pod, or `--node-deployment-immediate-binding` is off.
+    /// - An error: this node cannot create the volume, for example for lack of free space.
     async fn can_provision_here(&self, pvc: &PendingPvc) -> Result<bool, ReconcileError> {
         let ControllerContext { driver, driver_client, config, driver_watch, .. } = &self.context;
         let classes = self.classes.list().await?;

@@ -33,13 +33,14 @@ pub(super) struct PvReferenceIndex(Arc<Mutex<PvReferenceState>>);
 /// volume IDs are stored as hashes.
 #[derive(Default)]
 struct PvReferenceState {
-    /// The PVs whose volumes may belong to this driver and node, by the hash of the PV's name.
+    /// The PVs of this driver, except the PVs that certainly belong to another node. The key is the
+    /// hash of the PV's name.
     pvs: HashMap<u64, IndexedPv>,
     /// The number of PVs that refer to each volume, by the hash of the [normalized volume
     /// ID](disk_key).
     pv_counts: HashMap<u64, u32>,
-    /// Whether the watch of PVs is still receiving its initial list, so that some PVs may be
-    /// missing from the index.
+    /// Whether the watch of PVs is still receiving its initial list, so that some PVs are not known
+    /// yet.
     is_listing: bool,
 }
 
@@ -55,8 +56,8 @@ struct IndexedPv {
 }
 
 impl PvReferenceState {
-    /// Adds or replaces a PV in the index, and updates the number of PVs that refer to each volume.
-    /// Removes the PV if `new_entry` is None.
+    /// Adds or replaces the entry of one PV, and updates the number of PVs that refer to each
+    /// volume. Removes the entry if `new_entry` is None.
     fn set_pv(&mut self, name_hash: u64, new_entry: Option<IndexedPv>) {
         if let Some(old_entry) = self.pvs.remove(&name_hash)
             && let Some(count) = self.pv_counts.remove(&old_entry.disk_hash)
@@ -98,17 +99,19 @@ impl PvReferenceIndex {
         index
     }
 
-    /// Returns whether the watch of PVs is still receiving its initial list, so that some PVs may
-    /// be missing from the index.
+    /// Returns whether the watch of PVs is still receiving its initial list, so that some PVs are
+    /// not known yet.
     pub(super) fn is_listing(&self) -> bool {
         self.0.lock().is_listing
     }
 
-    /// Returns whether a second PV may refer to the volume of a released PV. Returns None until the
-    /// initial list of all PVs is complete.
+    /// Returns whether it is possible that a PV other than `released_pv_name` refers to the volume
+    /// `volume_id`. The answer comes from a watch of PVs, and is None until that watch has listed
+    /// all PVs.
     ///
-    /// The result is `Some(false)` only if the index already shows the PV as released. Watch events
-    /// arrive in order, so the index then also has every PV that was created before the release.
+    /// `Some(false)` requires that the watch has already reported the release of
+    /// `released_pv_name`. Events arrive in order, so the watch has then also reported every PV
+    /// that was created before that release.
     pub(super) fn may_be_shared(
         &self,
         driver: &DriverInfo,
@@ -128,7 +131,8 @@ impl PvReferenceIndex {
     }
 }
 
-/// Lists all PVs from the API server, and returns the PVs that may refer to the given volume.
+/// Lists all PVs from the API server, and returns the PVs that refer to the volume `volume_id`. In
+/// case of doubt, a PV is included.
 pub(super) async fn list_pvs_of_volume(
     context: &ControllerContext,
     volume_id: &str,
@@ -178,8 +182,9 @@ fn managed_volume_id<'a>(pv: &'a PersistentVolume, driver: &DriverInfo) -> Optio
 
 /// Returns whether a PV refers to the volume with the given ID.
 ///
-/// Different spellings of one ID match, as with [`disk_key`]. But the handle in a GCE CSI PV must
-/// match exactly, because disks in different zones can have the same name.
+/// IDs are normalized with [`disk_key`] first, so that Azure IDs, for example, match in upper and
+/// lower case. Only the handle of a GCE CSI PV must match exactly, because GCE disks in different
+/// zones can have the same name.
 pub(super) fn pv_refers_to_volume(
     driver: &DriverInfo,
     pv: &PersistentVolume,
@@ -194,10 +199,10 @@ pub(super) fn pv_refers_to_volume(
     disk_key(driver, handle) == disk_key(driver, volume_id)
 }
 
-/// Normalizes a volume ID, so that all IDs that may mean the same disk give the same key.
+/// Normalizes a volume ID, so that different spellings of the ID of one disk give the same result.
 ///
-/// Two different disks may get the same key. That is safe, because a matching key only prevents the
-/// deletion of a volume.
+/// Two different disks can also give the same result. That is safe, because a match only prevents
+/// the deletion of a volume.
 fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
     match InTreePlugin::from_driver_name(&driver.name) {
         // Only the disk name is compared, because an in-tree PV has no project and perhaps no zone.

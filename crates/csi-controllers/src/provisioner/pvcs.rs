@@ -50,9 +50,10 @@ use crate::volumes::driver_info::{DriverInfo, ManagedScope};
 use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::topology::{AccessibilityRequirements, NodeLocationCache, TopologyRequest};
 
-/// How long the failed CreateVolume calls of a PVC still count as a sign of a storage outage, after
-/// the PVC was sent back to the scheduler. The time is limited because the PVC's pod may have been
-/// deleted, and then no further call follows.
+/// How long the provisioner remembers the failed CreateVolume calls of a PVC that it has sent back
+/// to the scheduler. During this time, the failures count as a sign of a storage outage.
+///
+/// The time is limited because no further call follows if the PVC's pod was deleted.
 const RESCHEDULING_TIME: Duration = Duration::from_secs(10 * 60);
 
 /// Starts the reconciler that creates volumes. Its work queue gets all pending PVCs, and all PVCs
@@ -86,8 +87,11 @@ pub(super) fn start(
     wake_pvcs_on_class_change(context, watches, queue);
 }
 
-/// Starts a reconciler that only completes CreateVolume calls whose outcome is unknown and whose
-/// PVC was deleted before it was bound. Each volume gets a PV, so that it is then deleted normally.
+/// Starts a reconciler that cleans up orphans. An orphan is a volume whose PVC was deleted, without
+/// ever being bound, while the outcome of CreateVolume was unknown.
+///
+/// The reconciler repeats the call and creates a PV, which is then released and deleted together
+/// with its volume.
 pub(super) fn finish_orphans(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -141,7 +145,7 @@ fn queue_changed_pvcs(
 /// Adds a watch listener that makes the work queue check all its PVCs again when a StorageClass of
 /// the driver is created, changed or deleted.
 ///
-/// A PVC may be failing only because its StorageClass was missing or wrong.
+/// A PVC might be failing only because its StorageClass was missing or wrong.
 fn wake_pvcs_on_class_change(
     context: &ControllerContext,
     watches: &mut SharedWatches,
@@ -164,9 +168,9 @@ struct PvcReconciler {
     classes: StorageClassCache,
     locations: Arc<NodeLocationCache>,
     protection: Arc<SourceProtection>,
-    /// A cache of the pending PVCs. A watch fills the cache, so that the first attempt does not
-    /// have to read the PVC from the API server. A provisioner of one node's local volumes leaves
-    /// it empty.
+    /// A cache of the pending PVCs, which a watch fills. It saves reading a PVC from the API server
+    /// before the first attempt to provision it. The cache stays empty if the provisioner manages
+    /// only one node's local volumes.
     pvc_cache: Arc<Mutex<ObjectCache<PersistentVolumeClaim>>>,
     /// The names of the PVs that this process manages and whose phase is not `Bound`.
     unbound_pvs: WatchIndex<()>,
@@ -293,9 +297,10 @@ impl PvcReconciler {
         }));
     }
 
-    /// Returns the PVC with the given ID, from `cached_pvc` or else from the API server. Returns
-    /// None if this process does not have to create a volume for the PVC, or if its PV already
-    /// exists.
+    /// Returns the PVC with the given ID if this process has to create a volume for it. Returns
+    /// None otherwise, for example if its PV already exists.
+    ///
+    /// The PVC comes from `cached_pvc`, or else from the API server.
     async fn pvc_to_provision(
         &self,
         id: &ObjectId,
@@ -322,12 +327,12 @@ impl PvcReconciler {
         Ok(Some(pvc))
     }
 
-    /// Stops using the cache for a PVC whose volume may already exist. From now on, that PVC is
-    /// always read from the API server.
+    /// Makes the provisioner always read a PVC from the API server, and not from its cache of PVCs.
+    /// This is needed as soon as the PVC's volume might exist.
     ///
-    /// The cache can be outdated, and show the PVC as pending even after its PV was deleted.
-    /// Calling CreateVolume again would then create a second volume, or would give a retained
-    /// volume a new PV whose release deletes the volume.
+    /// An outdated cache could show the PVC as pending after its PV was deleted. Calling
+    /// CreateVolume again would then create a second volume. Or it would give a retained volume a
+    /// new PV, and the release of that PV would delete the volume.
     fn bypass_cache(&self, id: &ObjectId) {
         // On a node, no watch fills or clears the cache.
         if self.context.driver.local_node().is_none() {
@@ -411,8 +416,8 @@ impl PvcReconciler {
     /// Chooses the topology requirements for a CreateVolume call. Returns None if the driver has no
     /// topology, or if this process manages only one node's local volumes.
     ///
-    /// If the PVC's selected node is gone or does not run the driver, this function removes the
-    /// selected node from the PVC, so that the scheduler chooses again, and fails.
+    /// Fails if the PVC's selected node is gone or does not run the driver. The PVC is then sent
+    /// back to the scheduler.
     async fn choose_topology(
         &self,
         request: &ProvisioningRequest,

@@ -17,7 +17,8 @@ use crate::runtime::context::ControllerContext;
 /// The PVC annotation that says which node emits the warning events while no node can provision the
 /// PVC. Only one node does this, to avoid duplicate events.
 pub(super) const REPORTER_ANNOTATION: &str = "csi-identity/unplaced-reporter";
-/// How long the driver may take to start and register on a new node.
+/// How long the provisioner waits for the driver to start and register on a PVC's selected node,
+/// before it sends the PVC back to the scheduler.
 pub(super) const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(3 * 60);
 
 /// Returns the reason why a node will never provision a PVC, or None if the node still can.

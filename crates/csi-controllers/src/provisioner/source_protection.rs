@@ -49,8 +49,10 @@ const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
 /// source of a clone.
 const CLONE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Keeps a finalizer on each PVC or VolumeSnapshot while a new volume is cloned or restored from
-/// it. This type also saves each CreateVolume request until its outcome is known, because the saved
+/// Protects the sources of clones and restores: keeps a finalizer on each PVC or VolumeSnapshot
+/// while a new volume is created from it.
+///
+/// This type also saves each CreateVolume request until its outcome is known, because the saved
 /// requests show which finalizers are still needed.
 pub(super) struct SourceProtection {
     context: ControllerContext,
@@ -72,9 +74,8 @@ pub(super) struct SourceProtection {
 struct SourceUsers {
     /// The pending PVCs that name a given PVC or VolumeSnapshot as their data source.
     pending_pvcs: Vec<ObjectId>,
-    /// Whether the source PVC of a clone exists, and this process [is
-    /// responsible](cleans_up_finalizer_of) for removing its cloning-protection finalizer when that
-    /// PVC is deleted.
+    /// Whether the PVC that is being cloned exists, and this process [is
+    /// responsible](cleans_up_finalizer_of) for removing that PVC's cloning-protection finalizer.
     has_finalizer_cleanup: bool,
 }
 
@@ -221,9 +222,11 @@ impl SourceProtection {
         result
     }
 
-    /// Forgets a saved CreateVolume request, because its PVC has a volume now or no longer needs
-    /// one. For a clone or restore, also removes the source's finalizer unless another PVC needs
-    /// it.
+    /// Forgets a CreateVolume request that was saved for retries, because its PVC has a volume now
+    /// or no longer needs one.
+    ///
+    /// For a clone or restore, also removes the finalizer from the source PVC or VolumeSnapshot,
+    /// unless another PVC needs that source.
     pub(super) async fn finish_request(
         &self,
         request: &ProvisioningRequest,
@@ -232,8 +235,8 @@ impl SourceProtection {
         self.end_request(request, is_pvc_done).await
     }
 
-    /// Forgets a saved CreateVolume request, because its volume certainly does not exist. The
-    /// provisioner may later make a new request for the same PVC.
+    /// Forgets a CreateVolume request that was saved for retries, because its volume certainly does
+    /// not exist. The provisioner can later make a new request for the same PVC.
     pub(super) async fn abandon_request(
         &self,
         request: &ProvisioningRequest,
@@ -258,11 +261,12 @@ impl SourceProtection {
         Ok(())
     }
 
-    /// Forgets a saved CreateVolume request. For a clone or restore, first removes the finalizer
-    /// from the source PVC or VolumeSnapshot, unless the source is still needed.
+    /// Forgets a CreateVolume request that was saved for retries. For a clone or restore, first
+    /// removes the finalizer from the source PVC or VolumeSnapshot, unless the source is still
+    /// needed.
     ///
-    /// `is_pvc_done` is false if the request's PVC will be retried, and so may still need the
-    /// source.
+    /// `is_pvc_done` is false if the provisioner will try again for the request's PVC, which then
+    /// still needs the source.
     async fn end_request(
         &self,
         request: &ProvisioningRequest,
@@ -425,14 +429,15 @@ impl SourceProtection {
         Ok(())
     }
 
-    /// Logs that the finalizers of VolumeSnapshots cannot be changed, but only the first time.
+    /// Logs that the provisioner cannot change the finalizers of VolumeSnapshots. Only the first
+    /// call logs anything.
     fn warn_once(&self, error: &ReconcileError) {
         self.forbidden_warning
             .call_once(|| tracing::warn!("cannot manage finalizers of snapshots: {error}"));
     }
 
     /// Takes the lock that guards the finalizer of a PVC or VolumeSnapshot that is cloned or
-    /// restored. The number of locks is fixed, so two objects may use the same lock.
+    /// restored. The number of locks is fixed, so two objects might use the same lock.
     async fn lock_source(&self, source: &ObjectKey) -> PriorityGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(source);
         self.source_locks[hash as usize % self.source_locks.len()].lock().await

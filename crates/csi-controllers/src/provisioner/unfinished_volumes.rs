@@ -27,7 +27,7 @@ use crate::api::object_id::ObjectId;
 /// The file name extension of a saved CreateVolume request while the file is still being written.
 /// The complete file is renamed to `.json`.
 const TEMPORARY_EXTENSION: &str = "new";
-/// The permissions of a file that stores a CreateVolume request. Only the owner may read the file,
+/// The permissions of a file that stores a CreateVolume request. Only the file's owner can read it,
 /// because the parameters and mount options of a StorageClass can contain passwords.
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
@@ -36,7 +36,7 @@ const DIRECTORY_MODE: u32 = 0o700;
 /// requests.
 ///
 /// Each request can also be saved in a file. The file contains the whole request, because the PVC
-/// may no longer exist after a restart.
+/// might no longer exist after a restart.
 #[derive(Clone, Default)]
 pub(super) struct UnfinishedVolumes {
     /// The directory in which each CreateVolume request is saved until its outcome is known. If it
@@ -54,18 +54,19 @@ struct UnfinishedVolume {
 
 /// The last known state of a PVC that has a CreateVolume call whose outcome is unknown.
 ///
-/// The variants are ordered. A new observation can move the state only to a later variant.
+/// The order of the variants matters: an update can change the state only to a variant that is
+/// listed later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PvcState {
-    /// This process has not seen the PVC since a restart or a change of the leader, so the PVC may
-    /// have been bound and used.
+    /// This process has not seen the PVC since a restart or a change of the leader. In the
+    /// meantime, the PVC might have been bound, and a pod might have used its volume.
     Unknown,
     /// The PVC exists and is not bound.
     Pending,
     /// The PVC was deleted without ever being bound.
     Deleted,
-    /// The PVC is bound, or was bound before it was deleted. An administrator may have bound it by
-    /// hand to the volume that is being created.
+    /// The PVC is bound, or was bound before it was deleted. An administrator might have bound it
+    /// by hand to the volume that is being created.
     Bound,
 }
 
@@ -191,11 +192,11 @@ impl UnfinishedVolumes {
         }
     }
 
-    /// Handles the loss of the leader's Lease for the CreateVolume calls whose outcome is unknown.
+    /// Handles the loss of leadership. This replica no longer watches PVCs, so the state of each
+    /// pending PVC with a saved CreateVolume request becomes `Unknown`.
     ///
-    /// The state of each pending PVC becomes `Unknown`, because this replica no longer watches
-    /// PVCs. A warning about a possibly leaked volume is logged for each call, unless its PVC is
-    /// known to be deleted.
+    /// Also logs a warning that the volume of each saved request might leak, unless the request's
+    /// PVC is known to be deleted.
     pub(super) fn on_handover(&self) {
         for volume in self.volumes.lock().values_mut() {
             if volume.pvc_state == PvcState::Pending {
@@ -207,8 +208,9 @@ impl UnfinishedVolumes {
         }
     }
 
-    /// Logs at shutdown that the volume of each CreateVolume call with an unknown outcome may leak.
-    /// Does nothing if the requests are saved in files, because the next process then retries them.
+    /// Logs at shutdown that the volume of each CreateVolume call with an unknown outcome might
+    /// leak. Does nothing if the requests are saved in files, because the next process then retries
+    /// them.
     pub(super) fn on_exit(&self) {
         if self.directory.is_some() {
             return;
@@ -219,7 +221,8 @@ impl UnfinishedVolumes {
     }
 }
 
-/// Logs a warning that a volume may leak, because the outcome of its CreateVolume call is unknown.
+/// Logs a warning that a volume might leak, because the outcome of its CreateVolume call is
+/// unknown.
 fn log_unknown_outcome(request: &ProvisioningRequest) {
     tracing::warn!(
         volume = request.name,

@@ -17,11 +17,11 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::ownership::ObjectOwner;
 
-/// Adds watch listeners that put a PVC into `queue` if `needs_work` returns true for the PVC, and
-/// its volume may belong to this process.
+/// Adds watch listeners that put each PVC into `queue` for which `needs_work` returns true. A
+/// resizer on a node skips the PVCs of other nodes.
 ///
-/// The PVC's annotations are not enough to find out who manages the volume, because a PVC that was
-/// bound to a different PV keeps its old annotations. The PV decides.
+/// The resizer still has to check the PV of each queued PVC, because a PVC that was bound to a
+/// different PV keeps annotations that name its old driver and node.
 pub(super) fn watch_pvcs(
     context: &ControllerContext,
     watches: &mut SharedWatches,

@@ -47,7 +47,7 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::{csi_conversion, secrets};
 
-/// Starts the reconciler that expands volumes, and feeds its queue from the watch of PVCs.
+/// Starts the reconciler that expands volumes. A watch of PVCs fills its work queue.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let reconciler = ExpansionReconciler {
         context: context.clone(),
@@ -128,8 +128,11 @@ impl Reconciler for ExpansionReconciler {
 }
 
 impl ExpansionReconciler {
-    /// Checks that a volume has space to grow, writes the new size into its PV, and leaves the
-    /// expansion to the kubelet. This is for drivers without ControllerExpandVolume.
+    /// Prepares an expansion that only the kubelet performs, for drivers without
+    /// ControllerExpandVolume. Checks that the volume has space to grow, and writes the new size
+    /// into its PV.
+    ///
+    /// If `delay` is set, the size is written only after that time.
     async fn reserve_space_for_kubelet(
         &self,
         id: &ObjectId,
@@ -200,9 +203,12 @@ impl ExpansionReconciler {
             .await
     }
 
-    /// Writes an error of ControllerExpandVolume into the PVC's status, unless the driver may still
-    /// be expanding the volume, as after a timeout. If the error code says that the expansion is
-    /// impossible, such as OUT_OF_RANGE, the next attempt is usually delayed.
+    /// Writes an error of ControllerExpandVolume into the PVC's status. Writes nothing if the
+    /// outcome is unknown, as after a timeout.
+    ///
+    /// If the error code says that the expansion is impossible, such as OUT_OF_RANGE, the next
+    /// attempt waits for the maximum backoff. The exception is INVALID_ARGUMENT for a call with a
+    /// Secret (`has_secret`), because an administrator might soon correct the Secret.
     async fn record_driver_error(
         &self,
         target: ExpansionTarget<'_>,
@@ -228,10 +234,11 @@ impl ExpansionReconciler {
         }
     }
 
-    /// Fails an expansion because the driver has returned less than the requested size.
+    /// Fails an expansion because ControllerExpandVolume has returned `reported_bytes`, which is
+    /// less than the requested size.
     ///
-    /// The PV's capacity is lowered to the returned size if it was larger. It is never raised,
-    /// because the user could then no longer reduce the PVC's request to the returned size.
+    /// If the PV's capacity is above `reported_bytes`, it is lowered. The capacity is never raised,
+    /// so that the user can still lower the PVC's request to `reported_bytes`.
     async fn fail_as_too_small(
         &self,
         target: ExpansionTarget<'_>,
@@ -250,7 +257,8 @@ impl ExpansionReconciler {
         Err(reason.into())
     }
 
-    /// Checks that no pod uses a PVC. The check passes if the RBAC permissions forbid listing pods.
+    /// Fails if a pod uses the PVC. If the resizer has no RBAC permission to list pods, it assumes
+    /// that no pod does.
     async fn check_pvc_unused(&self, pvc: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
         // The pods are read as dynamic objects, because the code that parses a whole Pod would make
         // the binary much larger.
@@ -283,7 +291,7 @@ impl ExpansionReconciler {
 
     /// Marks the expansion as in progress in the PVC's status, and returns the updated PVC.
     ///
-    /// Fails if the PVC has changed since it was read, because it may now request another size.
+    /// Fails if the PVC has changed since it was read, because it might now request another size.
     async fn record_start(
         &self,
         target: ExpansionTarget<'_>,

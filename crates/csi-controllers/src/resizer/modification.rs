@@ -26,8 +26,8 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::parameters::extra_metadata_parameters;
 use crate::volumes::{attributes_class, csi_conversion, secrets};
 
-/// Starts the reconciler that applies VolumeAttributesClasses to volumes, and feeds its queue from
-/// the watch of PVCs.
+/// Starts the reconciler that applies VolumeAttributesClasses to volumes. A watch of PVCs fills its
+/// work queue.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let reconciler = ModificationReconciler { context: context.clone() };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
@@ -122,7 +122,8 @@ impl ModificationReconciler {
         Ok(())
     }
 
-    /// Builds the ControllerModifyVolume request from the VolumeAttributesClass and the Secret.
+    /// Builds a ControllerModifyVolume request with the parameters of a VolumeAttributesClass and
+    /// the Secret that the PV names.
     ///
     /// If the VolumeAttributesClass cannot be used, for example because it does not exist, this
     /// function sets the PVC's `modifyVolumeStatus` to `Pending` and fails.

@@ -111,8 +111,9 @@ pub(super) async fn create_snapshot(
 
 /// Looks up an existing snapshot or group snapshot in the driver. Returns None if it is not found.
 ///
-/// The ID in the result may be written differently from the ID in `handle`. If the driver does not
-/// support ListSnapshots, a single snapshot is assumed to be ready, and the result has no ID.
+/// The driver might spell the ID in the result differently than `handle` does. If the driver does
+/// not support ListSnapshots, a single snapshot cannot be looked up, and the result is a ready
+/// snapshot with an empty ID.
 pub(super) async fn find_snapshot(
     context: &ControllerContext,
     handle: SnapshotHandle<'_>,

@@ -10,12 +10,11 @@ pub(super) struct SnapshotKindNames {
     /// The finalizer that keeps a VolumeSnapshotContent or VolumeGroupSnapshotContent until the
     /// driver has deleted its snapshot.
     pub(super) finalizer: &'static str,
-    /// The key of the annotation and label that a VolumeSnapshotContent or
-    /// VolumeGroupSnapshotContent has while it is unknown whether the driver has created the
-    /// snapshot.
+    /// The key of the annotation and the label that mark a VolumeSnapshotContent or
+    /// VolumeGroupSnapshotContent while it is unknown whether the driver has created its snapshot.
     ///
-    /// The upstream csi-snapshotter reads the annotation. The label is a second copy, because the
-    /// snapshot-controller can overwrite the annotations with an older version.
+    /// The upstream csi-snapshotter reads the annotation. The label has the same meaning, and is
+    /// needed because the snapshot-controller can overwrite the annotations with an older version.
     pub(super) being_created: &'static str,
     /// The annotation with which the snapshot-controller says that the user's VolumeSnapshot or
     /// VolumeGroupSnapshot is being deleted.
@@ -23,10 +22,12 @@ pub(super) struct SnapshotKindNames {
     /// The two annotations in which the snapshot-controller writes the name and namespace of the
     /// Secret for creating and deleting the snapshot.
     pub(super) secret_annotations: [&'static str; 2],
-    /// The word `PURPOSE` in the snapshot class parameter `csi.storage.k8s.io/PURPOSE-secret-name`,
-    /// for the Secret that ListSnapshots or GetVolumeGroupSnapshot gets.
+    /// The part `PURPOSE` of the snapshot class parameter `csi.storage.k8s.io/PURPOSE-secret-name`
+    /// that names the Secret for ListSnapshots or GetVolumeGroupSnapshot, such as
+    /// `snapshotter-list`.
     pub(super) lookup_secret_purpose: &'static str,
-    /// The name of the status field that holds the driver's ID of the snapshot.
+    /// The name of the field in the status of a VolumeSnapshotContent or VolumeGroupSnapshotContent
+    /// that holds the driver's ID of the snapshot.
     pub(super) handle_field: &'static str,
     /// The `reason` of the Kubernetes event that is emitted when creating a snapshot fails.
     pub(super) creation_failed_reason: &'static str,
@@ -81,9 +82,9 @@ pub(super) const SECRET_PURPOSES: [&str; 4] = [
 /// VolumeSnapshotContent of each member of a group snapshot.
 pub(super) const GROUP_MEMBER_ANNOTATION: &str =
     "groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle";
-/// The label for a pre-provisioned VolumeSnapshotContent whose snapshot, according to the driver,
-/// is a member of a group snapshot.
+/// The label that marks a pre-provisioned VolumeSnapshotContent whose snapshot, according to the
+/// driver, is a member of a group snapshot.
 ///
-/// A label is used instead of the status field for the group's ID, because with that field set, the
-/// VolumeSnapshot would never become ready.
+/// The status has a field for the group's ID, but the snapshotter cannot use it: with that field
+/// set, the VolumeSnapshot would never become ready.
 pub(super) const IMPORTED_MEMBER_LABEL: &str = "csi-identity/group-member";

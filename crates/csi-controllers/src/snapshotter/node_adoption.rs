@@ -33,15 +33,16 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::ownership::ObjectOwner;
 
-/// How often a warning is emitted for a VolumeSnapshotContent or VolumeGroupSnapshotContent whose
-/// data no node has. This is the average interval for the whole cluster: each node warns less
-/// often.
+/// How often a warning is emitted for a VolumeSnapshotContent or VolumeGroupSnapshotContent if no
+/// node has its source volumes or its snapshot. This is the average interval for the whole cluster:
+/// each node warns less often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Starts the reconciler that adds this node's `managed-by` label to each VolumeSnapshotContent or
-/// VolumeGroupSnapshotContent whose data is on this node.
+/// Starts the reconciler that writes this node's name into the `managed-by` label of each
+/// VolumeSnapshotContent or VolumeGroupSnapshotContent whose data is on this node.
 ///
-/// Returns the listener that must receive the watch events of the objects without that label.
+/// Returns a listener. The caller must pass it the watch events of all objects that lack this
+/// label.
 pub(super) fn start(
     watches: &mut SharedWatches,
     snapshots: Arc<SnapshotReconciler>,
@@ -78,8 +79,9 @@ struct AdoptionReconciler {
     /// The volume handle of each PV of this node, by the name of the PV.
     local_volume_handles: WatchIndex<String>,
     node_count: NodeCount,
-    /// The VolumeSnapshotContents or VolumeGroupSnapshotContents that no node has labelled as its
-    /// own yet. They are stored from watch events, so that not every node has to read every object.
+    /// The VolumeSnapshotContents or VolumeGroupSnapshotContents that no node has adopted yet,
+    /// which means that they have no `managed-by` label. They are stored from watch events, so that
+    /// not every node has to read every object.
     unadopted_contents: Mutex<HashMap<ObjectId, SnapshotContent>>,
 }
 

@@ -48,9 +48,9 @@ pub(super) struct SnapshotReconciler {
     /// in which API version. The value is set before the watch of those objects starts.
     kind: OnceLock<SnapshotKind>,
     unready_groups: UnreadyGroupCache,
-    /// The driver's responses to CreateSnapshot that could not be written into the status of their
-    /// VolumeSnapshotContent, and the same for group snapshots. A retry repeats only the write,
-    /// because a driver that is not idempotent would take a second snapshot.
+    /// The responses of CreateSnapshot or CreateVolumeGroupSnapshot that could not be written into
+    /// the status of their Kubernetes object. A retry repeats only the write, because a driver that
+    /// is not idempotent would take a second snapshot.
     unsaved_responses: Mutex<HashMap<ObjectId, SnapshotResponse>>,
 }
 
@@ -257,10 +257,10 @@ impl SnapshotReconciler {
     }
 
     /// Removes the `being-created` label and annotation from a VolumeSnapshotContent or
-    /// VolumeGroupSnapshotContent.
+    /// VolumeGroupSnapshotContent. They show that the outcome of CreateSnapshot is not known yet.
     ///
-    /// `content` may have been read before [`Self::create_or_poll`] added the label and annotation.
-    /// So the patch is also sent if `content` lacks them but has no snapshot ID in its status.
+    /// If `content` has no snapshot ID in its status, the patch is always sent, because `content`
+    /// might have been read before [`Self::create_or_poll`] added the label and annotation.
     async fn remove_creation_mark(&self, content: &SnapshotContent) -> Result<(), ReconcileError> {
         if content.has_creation_mark() || content.saved_handle().is_none() {
             let id = ObjectId::from_object(content);
@@ -404,7 +404,8 @@ impl SnapshotReconciler {
 /// `code`.
 ///
 /// `had_unknown_outcome` is true if an earlier call for the same snapshot has ended without a clear
-/// result, for example with a timeout. `runs_on_node` is true for local volumes.
+/// result, for example with a timeout. `runs_on_node` is true if this snapshotter manages only one
+/// node's local volumes.
 fn snapshot_may_exist(code: Code, had_unknown_outcome: bool, runs_on_node: bool) -> bool {
     match code {
         // On a node, this code means a full disk, and the content must stay deletable. A cloud also

@@ -41,11 +41,12 @@ pub(super) enum SnapshotOrigin<'a> {
 pub(super) enum SnapshotStep<'a> {
     Nothing,
     /// Find out whether the snapshot's data is on this node. If it is, write this node's name into
-    /// the object's `managed-by` label.
+    /// the `managed-by` label of the VolumeSnapshotContent or VolumeGroupSnapshotContent.
     Adopt,
     /// Create the snapshot, or check whether an existing snapshot is ready.
     Make(SnapshotOrigin<'a>),
-    /// Remove the `being-created` label and annotation, because the snapshot is ready.
+    /// Remove the label and the annotation that say that the snapshot is still being created,
+    /// because the snapshot is ready.
     RemoveCreationMark,
     /// Delete the snapshot with this ID in the driver, and then remove the finalizer from the
     /// Kubernetes object. If the ID is None, only remove the finalizer.
@@ -105,8 +106,8 @@ impl SnapshotContent {
         }
     }
 
-    /// Returns the driver's ID of the snapshot or group snapshot from this object's status, or None
-    /// if the status has no ID yet.
+    /// Returns the driver's ID of the snapshot from the status of this VolumeSnapshotContent or
+    /// VolumeGroupSnapshotContent, or None if the status has no ID yet.
     pub(super) fn saved_handle(&self) -> Option<SnapshotHandle<'_>> {
         let status = self.status.as_ref()?;
         if !self.is_group() {
@@ -147,8 +148,9 @@ impl SnapshotContent {
         self.is_group_member() && self.spec.source.volume_handle.is_some()
     }
 
-    /// Returns whether this object has the `being-created` label or annotation. Either one means
-    /// that the driver may have created a snapshot whose ID is not in the status yet.
+    /// Returns whether this VolumeSnapshotContent or VolumeGroupSnapshotContent has the
+    /// `being-created` label or annotation. Either one means that the driver might have created a
+    /// snapshot whose ID is not in the status yet.
     pub(super) fn has_creation_mark(&self) -> bool {
         let key = self.kind_names().being_created;
         self.labels().contains_key(key) || self.annotations().contains_key(key)
@@ -198,14 +200,14 @@ impl SnapshotContent {
         Ok((name_from_uid(&name_format.prefix, uid, name_format.uid_digits), parameters))
     }
 
-    /// Returns the Secret for creating and deleting the snapshot, as named in this object's
-    /// annotations.
+    /// Returns the Secret for creating and deleting a snapshot, as named in the annotations of this
+    /// VolumeSnapshotContent or VolumeGroupSnapshotContent.
     pub(super) fn secret_ref(&self) -> Option<SecretReference> {
         secrets::secret_ref_from_annotations(self, self.kind_names().secret_annotations)
     }
 
-    /// Checks that the driver has returned the same snapshot IDs that are already saved in this
-    /// object's status.
+    /// Checks that the driver has returned the same snapshot IDs that are already saved in the
+    /// status of this VolumeSnapshotContent or VolumeGroupSnapshotContent.
     ///
     /// A different ID means that the driver has taken a second snapshot. That snapshot has later
     /// data, so it must not replace the first snapshot.
@@ -266,12 +268,13 @@ impl SnapshotContent {
         fields.into_iter().map(|field| (field, Value::Null)).collect()
     }
 
-    /// Returns whether this VolumeSnapshotContent or VolumeGroupSnapshotContent has a deletion
-    /// timestamp, and the snapshotter may now act on the deletion.
+    /// Returns whether the snapshotter is allowed to process the deletion of this
+    /// VolumeSnapshotContent or VolumeGroupSnapshotContent. All of these conditions must hold:
     ///
-    /// The outcome of creating the snapshot must be known. The VolumeSnapshot or
-    /// VolumeGroupSnapshot must be deleted too, unless this object is pre-provisioned and was never
-    /// bound.
+    /// - The object has a deletion timestamp.
+    /// - The outcome of creating its snapshot is known.
+    /// - Its VolumeSnapshot or VolumeGroupSnapshot is being deleted too, or the object is
+    ///   pre-provisioned and was never bound.
     fn is_ready_for_deletion(&self, origin: &SnapshotOrigin<'_>) -> bool {
         let is_unbound_import =
             matches!(origin, SnapshotOrigin::Existing(_)) && self.bound_snapshot_uid().is_none();
@@ -420,8 +423,9 @@ mod tests {
         content["metadata"]["annotations"] = json!({SINGLE_SNAPSHOT_NAMES.being_deleted: "yes"});
     }
 
-    /// Turns the JSON of a VolumeSnapshotContent into a pre-provisioned one for the existing
-    /// snapshot `s1`. The result has no labels or finalizers, and is not bound to a VolumeSnapshot.
+    /// Edits the JSON of a VolumeSnapshotContent so that it imports the existing snapshot `s1`,
+    /// which Kubernetes calls pre-provisioned. The result has no labels or finalizers, and is not
+    /// bound to a VolumeSnapshot.
     fn make_imported(content: &mut Value) {
         content["metadata"]["labels"] = json!(null);
         content["metadata"]["finalizers"] = json!(null);

@@ -23,10 +23,11 @@ use crate::api::watch_index::WatchIndex;
 /// the set.
 #[derive(Clone, Default)]
 pub(crate) struct AttachedPvs {
-    /// The PV name of each VolumeAttachment. The name is empty for an inline volume.
+    /// The PV name of each VolumeAttachment. The name is empty if the VolumeAttachment has an
+    /// `inlineVolumeSpec` instead of a PV.
     pv_names: WatchIndex<Box<str>>,
-    /// The resource version up to which all VolumeAttachments are known to be in `pv_names`, or 0
-    /// if no such version is known.
+    /// The resource version up to which the cache of VolumeAttachments is known to be complete, or
+    /// 0 if no such version is known.
     complete_version: Arc<AtomicU64>,
     /// The lock that lets only one worker at a time check whether the cached VolumeAttachments are
     /// up to date, so that one list request can serve all waiting workers.
@@ -64,12 +65,12 @@ impl AttachedPvs {
         Err(ReconcileError::Pending("the VolumeAttachments are not known yet"))
     }
 
-    /// Returns whether a PV has a VolumeAttachment, and makes sure that the answer does not come
-    /// from an outdated cache.
+    /// Returns whether a PV has a VolumeAttachment, and never returns false because of outdated
+    /// data.
     ///
-    /// If the cache of VolumeAttachments may be older than `pv`, it is compared with the first page
-    /// and the total count of a list from the API server. Fails if the cache is outdated and that
-    /// page does not prove that the PV has no VolumeAttachment.
+    /// The answer comes from a cache of VolumeAttachments. If that cache might be older than `pv`,
+    /// one list request to the API server checks it. Fails if the cache is outdated and the request
+    /// cannot rule out a VolumeAttachment for this PV.
     pub(crate) async fn is_attached_now(
         &self,
         client: &Client,

@@ -12,15 +12,17 @@ use tokio::sync::Notify;
 /// this number, they are replaced by one request to update all objects,
 /// [`CapacityChange::Everything`].
 ///
-/// The limit is needed because the list is never emptied if no capacity is published.
+/// The limit is needed because nothing processes the requests if publishing the capacity is turned
+/// off.
 const MAX_CHANGES: usize = 100;
 
-/// A request to update CSIStorageCapacity objects. The variant says which objects may be outdated.
+/// A request to update CSIStorageCapacity objects. The variant says which objects might be
+/// outdated.
 #[derive(Debug, PartialEq)]
 pub(crate) enum CapacityChange {
     /// The capacity may have changed for all StorageClasses in all topology segments.
     Everything,
-    /// A CSIStorageCapacity object may be missing or obsolete, for example because an object was
+    /// A CSIStorageCapacity object might be missing or obsolete, for example because an object was
     /// deleted or a node was added.
     CapacityObjects,
     /// The capacity may have changed for all StorageClasses in the topology segments that match

@@ -32,8 +32,8 @@ pub(crate) struct DriverInfo {
 pub(crate) enum ManagedScope {
     /// This process manages only the local volumes of one node.
     Node(LocalNode),
-    /// This process manages all volumes of the driver in the cluster. `has_topology` is true if a
-    /// volume may be usable on only some nodes, for example in one zone.
+    /// This process manages all volumes of the driver in the cluster. `has_topology` is true if the
+    /// driver's volumes can be limited to some nodes, for example to one zone.
     Cluster { has_topology: bool },
 }
 
@@ -61,7 +61,7 @@ impl DriverInfo {
         }
     }
 
-    /// Returns whether a volume of the driver may be usable on only some nodes.
+    /// Returns whether the driver's volumes can be limited to some nodes, for example to one zone.
     pub(crate) fn has_topology(&self) -> bool {
         self.scope != ManagedScope::Cluster { has_topology: false }
     }

@@ -137,7 +137,8 @@ impl InTreePlugin {
     }
 
     /// Completes the CSI volume handle of an in-tree PV with values from a CSI node ID. Only GCE
-    /// handles need this, because an in-tree PV does not contain the project and may lack the zone.
+    /// handles need this, because an in-tree PV does not contain the project and might lack the
+    /// zone.
     ///
     /// The completed handle matches the volume ID that ListVolumes returns.
     pub(crate) fn repair_handle(self, handle: &str, node_id: &str) -> Result<String, String> {
@@ -176,8 +177,8 @@ fn check_handle_not_empty(handle: &str) -> Result<(), String> {
     if handle.is_empty() { Err("the volume ID is empty".into()) } else { Ok(()) }
 }
 
-/// Renames the StorageClass parameter `fsType` to `csi.storage.k8s.io/fstype`, which the
-/// provisioner does not pass to the driver.
+/// Renames the StorageClass parameter `fsType` to `csi.storage.k8s.io/fstype`. Under the new name,
+/// the provisioner uses the value itself, and does not pass it to the driver as a parameter.
 ///
 /// If the StorageClass has both parameters, `csi.storage.k8s.io/fstype` keeps its value.
 fn move_fs_type_to_csi_parameter(class: &mut StorageClass) {

@@ -19,8 +19,8 @@ use crate::api::well_known_names::{
 use crate::volumes::driver_info::DriverInfo;
 use crate::volumes::migration::InTreePlugin;
 
-/// Who manages a Kubernetes object: this process, the same driver on another or an unknown node, or
-/// another driver.
+/// The manager of a Kubernetes object, such as a PV: this process, another node's process for the
+/// same driver, or another driver. The object can also leave its node unspecified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectOwner {
     ThisProcess,
@@ -63,9 +63,9 @@ impl DriverInfo {
         }
     }
 
-    /// Returns whether a PV may refer to a volume that this process manages.
+    /// Returns whether it is possible that this process manages the volume of a PV.
     ///
-    /// Unlike [`Self::owner_of_pv`], this function excludes a PV of this driver only if its node
+    /// Unlike [`Self::owner_of_pv`], this function accepts a PV of this driver unless its node
     /// affinity certainly rules out this node. A handwritten PV can select this node by labels that
     /// the driver does not know.
     pub(crate) fn may_manage_pv(&self, pv: &PersistentVolume) -> bool {
@@ -82,8 +82,8 @@ impl DriverInfo {
         })
     }
 
-    /// Returns whether this process may delete a PV's volume. That requires that this process
-    /// manages the PV, and that no other provisioner has created the PV.
+    /// Returns whether this process is allowed to delete a PV's volume. This process must manage
+    /// the PV, and the PV must not come from another provisioner.
     pub(crate) fn may_delete_pv(&self, pv: &PersistentVolume) -> bool {
         let is_csi = pv.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
         let is_from_this_driver = match pv.annotations().get(PROVISIONED_BY_ANNOTATION) {

@@ -34,7 +34,7 @@ pub(crate) struct VolumeSecretRefs {
 
 /// The values for placeholders such as `${pvc.name}` in the Secret parameters of a StorageClass.
 ///
-/// The PVC's name and annotations may be used only in the name of a Secret and not in its
+/// The PVC's name and annotations are allowed only in the name of a Secret and not in its
 /// namespace, because the author of the PVC can choose them freely.
 pub(crate) struct PlaceholderValues<'a> {
     pub(crate) pv_name: &'a str,
@@ -43,8 +43,8 @@ pub(crate) struct PlaceholderValues<'a> {
     pub(crate) pvc_annotations: &'a BTreeMap<String, String>,
 }
 
-/// The name and namespace of a Secret as written in a StorageClass or snapshot class. They may
-/// still contain placeholders such as `${pvc.name}`.
+/// The name and namespace of a Secret as written in a StorageClass or snapshot class, before
+/// placeholders such as `${pvc.name}` are replaced.
 struct SecretTemplates<'a> {
     name: &'a str,
     namespace: &'a str,

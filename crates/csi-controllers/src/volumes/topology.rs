@@ -38,11 +38,11 @@ const NO_TOPOLOGY_HINT: &str = "if it never reports one, set --feature-gates=Top
 /// One topology, such as a zone or a rack, described by the labels that its nodes share.
 type TopologySegments = BTreeMap<String, String>;
 
-/// The topologies in which the driver may create a volume, and the order of preference.
+/// The topologies in which the driver is allowed to create a volume, and the order of preference.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct AccessibilityRequirements {
-    /// The topologies, such as zones, in which the driver may create the volume. CSI calls them
-    /// `requisite`.
+    /// The topologies, such as zones, in which the driver is allowed to create the volume. CSI
+    /// calls them `requisite`.
     allowed: Vec<TopologySegments>,
     /// The allowed topologies in the order in which the driver should try them.
     preferred: Vec<TopologySegments>,
@@ -108,7 +108,8 @@ impl<'a> SelectedNodeTopology<'a> {
     }
 }
 
-/// The inputs from a PVC, its StorageClass and the flags that decide the topology of a new volume.
+/// The inputs that decide the topology of a new volume. They come from a PVC, its StorageClass and
+/// the command-line flags.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TopologyRequest<'a> {
     pub(crate) pvc_name: &'a str,
@@ -157,8 +158,8 @@ impl TopologyRequest<'_> {
         Ok(Some(AccessibilityRequirements { allowed, preferred }))
     }
 
-    /// Returns the topologies, such as zones, in which the driver may create the new volume. An
-    /// empty set means no restriction.
+    /// Returns the topologies, such as zones, in which the driver is allowed to create the new
+    /// volume. An empty set means no restriction.
     fn requisite_topologies(
         self,
         selected_node: Option<&SelectedNodeTopology<'_>>,
@@ -300,10 +301,11 @@ impl NodeLocationCache {
         Ok(topologies.into_iter().map(|segments| Topology { segments }).collect())
     }
 
-    /// Returns whether a CSINode has the same topology keys for the driver as the cached entry for
-    /// its node.
+    /// Returns whether a CSINode still lists the same topology keys for the driver as when this
+    /// cache last read the CSINode.
     ///
-    /// Returns false if the node is not in the cache, or if another task holds the cache's lock.
+    /// Returns false if that is unknown, because the node is not cached or another task has locked
+    /// the cache.
     pub(crate) fn is_csi_node_unchanged(&self, csi_node: &CSINode, driver: &DriverInfo) -> bool {
         let new_keys = node_location(None, csi_node, driver).keys;
         let Ok(cached) = self.cached.try_lock() else { return false };

@@ -18,8 +18,8 @@ const API_SERVER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Returns the owner reference for the CSIStorageCapacity objects, or None if they get no owner.
 ///
 /// `config.capacity_owner_level` selects the owner: 0 is the driver's pod, 1 is the pod's
-/// StatefulSet or ReplicaSet, and 2 is the Deployment. If no level is set, the owner is the pod,
-/// provided that the pod's UID is known.
+/// StatefulSet or ReplicaSet, and 2 is the Deployment. The default is the driver's pod, if its UID
+/// is known.
 pub(super) async fn find_owner(
     client: &Client,
     namespace: &str,

@@ -22,7 +22,8 @@ pub(super) struct CapacityKey {
     pub(super) topology_labels: Vec<(String, String)>,
 }
 
-/// The CSIStorageCapacity objects of this process, as they were last read or written.
+/// An in-memory copy of the CSIStorageCapacity objects that this process manages, as they were last
+/// read or written.
 pub(super) struct PublishedCapacities<'a> {
     api: &'a Api<CSIStorageCapacity>,
     driver: &'a DriverInfo,
@@ -38,8 +39,8 @@ pub(super) struct PublishedCapacities<'a> {
 struct PublishedCapacity {
     name: String,
     resource_version: Option<String>,
-    /// The capacity and the maximum volume size in bytes. They are compared as numbers, because
-    /// the API server may format the same size differently.
+    /// The fields `capacity` and `maximumVolumeSize` of a CSIStorageCapacity object, in bytes. They
+    /// are stored as numbers, because the API server can write the same size in different ways.
     sizes: [Option<i64>; 2],
     /// Whether the CSIStorageCapacity object already has the configured owner. Also true if no
     /// owner is configured.
@@ -72,8 +73,8 @@ impl<'a> PublishedCapacities<'a> {
         self.objects.contains_key(key)
     }
 
-    /// Returns whether the CSIStorageCapacity objects in memory are still current: a watch reports
-    /// the same objects, with the same resource versions.
+    /// Returns whether the CSIStorageCapacity objects in `self` are up to date: they have the same
+    /// names and resource versions as the objects that a watch has reported in `watched_versions`.
     pub(super) fn matches_watch(&self, watched_versions: &WatchIndex<String>) -> bool {
         let has_same_version = |object: &PublishedCapacity| {
             watched_versions.get(&object.name) == object.resource_version
@@ -83,7 +84,8 @@ impl<'a> PublishedCapacities<'a> {
             && self.objects.values().all(has_same_version)
     }
 
-    /// Deletes all duplicate CSIStorageCapacity objects, and all objects that `is_wanted` rejects.
+    /// Deletes all duplicate CSIStorageCapacity objects, and all objects for which `is_wanted`
+    /// returns false.
     pub(super) async fn delete_unwanted(
         &mut self,
         is_wanted: impl Fn(&CapacityKey) -> bool,

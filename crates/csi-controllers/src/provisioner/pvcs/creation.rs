@@ -70,11 +70,11 @@ impl PvcReconciler {
         }
     }
 
-    /// Handles an error from CreateVolume. Depending on the error, the PVC keeps its selected node,
-    /// goes back to the scheduler, or gets the node that stores its data source.
+    /// Handles an error from CreateVolume, and changes the PVC's selected node if another node is
+    /// more likely to succeed.
     ///
-    /// Returns Ok if the PVC got the node of its data source, or no longer needs this volume.
-    /// Otherwise returns the error to show to the user.
+    /// Usually returns the error to show to the user. Returns Ok if there is nothing to retry: the
+    /// PVC was moved to the node that stores its data source, or no longer needs this volume.
     async fn handle_create_error(
         &self,
         request: &ProvisioningRequest,
@@ -169,11 +169,11 @@ impl PvcReconciler {
         Ok(())
     }
 
-    /// Creates the PV for a volume that CreateVolume has returned, and forgets the saved
-    /// CreateVolume request. Kubernetes then binds the PV to the PVC.
+    /// Creates the PV for a volume that CreateVolume has returned. The CreateVolume request, which
+    /// was saved for retries, is then forgotten.
     ///
-    /// Returns whether a new PV was created. No PV is created if the PVC already has a PV, or if
-    /// the PVC was deleted and another PV refers to the same local volume.
+    /// Returns true if a new PV was created, and false if no PV is needed, for example because the
+    /// PVC already has one.
     pub(super) async fn save_as_pv(
         &self,
         request: &Arc<ProvisioningRequest>,
@@ -249,11 +249,11 @@ impl PvcReconciler {
         Ok(true)
     }
 
-    /// Builds the PV for a new volume, as an in-tree PV if the StorageClass names an in-tree
+    /// Builds the PV for a new volume. It is an in-tree PV if the StorageClass names an in-tree
     /// plugin.
     ///
-    /// Fails if the volume is smaller than the PVC requests, is empty although it should be a clone
-    /// or restore, or cannot be described by an in-tree PV.
+    /// Fails if the volume is not what the PVC has requested, for example too small, or if an
+    /// in-tree PV cannot describe the volume.
     fn build_pv(
         &self,
         request: &ProvisioningRequest,
@@ -271,12 +271,11 @@ impl PvcReconciler {
         Ok(Box::new(pv))
     }
 
-    /// Handles a successful CreateVolume call for a PVC that already has a PV, and forgets the
-    /// saved request.
+    /// Handles a successful CreateVolume call for a PVC that already has a PV.
     ///
-    /// If that PV refers to the new volume, nothing else is needed. If another node has created the
-    /// PV with a different volume, the new volume is deleted. In all other cases, a warning event
-    /// says that the new volume may have leaked.
+    /// - If that PV refers to the new volume, the provisioning is finished.
+    /// - If another node has created the PV for a different volume, the new volume is deleted.
+    /// - Otherwise a warning event says that the new volume might have leaked.
     async fn finish_with_existing_pv(
         &self,
         request: &ProvisioningRequest,
@@ -308,8 +307,8 @@ impl PvcReconciler {
         self.report_leak(request, Some(&volume_id), "its PV belongs to another node").await
     }
 
-    /// Gives up a CreateVolume request, and emits a warning event that its volume may exist without
-    /// a PV. An administrator then decides whether to delete the volume.
+    /// Gives up a CreateVolume request, and emits a warning event that its volume might exist
+    /// without a PV. An administrator then decides whether to delete the volume.
     pub(super) async fn report_leak(
         &self,
         request: &ProvisioningRequest,
@@ -327,12 +326,11 @@ impl PvcReconciler {
         self.protection.finish_request(request).await
     }
 
-    /// Deletes a newly created volume that its PVC cannot use, and forgets the saved CreateVolume
-    /// request.
+    /// Deletes a newly created volume that its PVC cannot use. If DeleteVolume fails, the
+    /// CreateVolume request stays saved, so that the deletion is retried.
     ///
-    /// If the volume has a PV or may have had one, it is not deleted, and a warning event is
-    /// emitted instead. If DeleteVolume fails, the request stays saved, so that the deletion is
-    /// retried.
+    /// A volume that might ever have had a PV could contain data. It is therefore kept, and a
+    /// warning event is emitted.
     async fn delete_unused_volume(
         &self,
         request: &ProvisioningRequest,
@@ -389,10 +387,10 @@ fn check_created_volume(request: &ProvisioningRequest, volume: &Volume) -> Resul
 }
 
 /// Returns whether a CreateVolume error code can mean that the source of a clone or restore is on
-/// another node.
+/// another node. `runs_on_node` is true if this provisioner manages only one node's volumes.
 ///
-/// If so, the PVC is moved to the node of the source, which also forces its pods to run there.
-/// Codes of transient errors therefore give false.
+/// Transient errors give false, because moving the PVC to the node of the source also forces its
+/// pods to run there.
 fn may_mean_source_on_other_node(code: Code, runs_on_node: bool) -> bool {
     match code {
         Code::NotFound | Code::InvalidArgument => true,
@@ -402,20 +400,20 @@ fn may_mean_source_on_other_node(code: Code, runs_on_node: bool) -> bool {
     }
 }
 
-/// The meaning of a CreateVolume error: whether a volume may exist, and whether another node may
-/// help.
+/// The meaning of a CreateVolume error: whether a volume might have been created, and whether the
+/// call could succeed on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CreateErrorOutcome {
-    /// The outcome of CreateVolume is unknown. The driver may have created the volume, or may still
-    /// be creating it.
+    /// The outcome of CreateVolume is unknown. The driver might have created the volume, or might
+    /// still be creating it.
     Unknown,
     /// CreateVolume has failed, and no volume was created.
     ///
     /// The call is retried even after INVALID_ARGUMENT, because some drivers return that code for
     /// wrong credentials, which an administrator can correct.
     Failed,
-    /// CreateVolume has failed for lack of free space, and no volume was created. Another node may
-    /// have enough space.
+    /// CreateVolume has failed for lack of free space, and no volume was created. Another node
+    /// might have enough space.
     NoSpace,
 }
 

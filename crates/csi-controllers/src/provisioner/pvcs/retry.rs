@@ -30,10 +30,10 @@ const MAX_EARLIER_CALLS: usize = 4;
 
 impl PvcReconciler {
     /// Continues provisioning a PVC after an earlier CreateVolume call did not lead to a PV.
-    /// Depending on the current state, this repeats the call, only creates the PV, or forgets the
-    /// saved request.
     ///
-    /// Returns whether a new PV was created.
+    /// This function repeats the call, or only creates the PV if the volume is already known. It
+    /// stops the retries if they are no longer needed or safe. Returns whether a new PV was
+    /// created.
     pub(super) async fn retry_unfinished(
         &self,
         mut request: ProvisioningRequest,
@@ -106,14 +106,11 @@ impl PvcReconciler {
         self.create_or_repeat_earlier_call(request, pvc_state).await
     }
 
-    /// Calls CreateVolume, and falls back to an earlier call for the same PVC if the driver rejects
-    /// this call.
+    /// Calls CreateVolume and creates the PV. Returns whether a new PV was created.
     ///
-    /// An earlier call is one that had another node or StorageClass, and whose outcome is unknown.
-    /// After ALREADY_EXISTS, it is repeated at once. After other errors, it is saved for the next
-    /// retry.
-    ///
-    /// Returns whether a new PV was created.
+    /// The PVC can have an earlier call, for another node or StorageClass, whose outcome is
+    /// unknown. If the driver rejects the new call, that earlier call is repeated instead: at once
+    /// after ALREADY_EXISTS, and otherwise at the next retry.
     async fn create_or_repeat_earlier_call(
         &self,
         mut request: ProvisioningRequest,
@@ -142,9 +139,10 @@ impl PvcReconciler {
         }
     }
 
-    /// Checks whether a PVC was deleted and the Secret for its CreateVolume call is missing or
-    /// invalid, as when their namespace is being deleted. If both are true, returns the error about
-    /// the Secret. Otherwise returns None.
+    /// Returns the error from reading the Secret of a CreateVolume request, but only if the
+    /// request's PVC was deleted. Otherwise returns None.
+    ///
+    /// The PVC and the Secret both disappear when their namespace is being deleted.
     async fn secret_error_of_deleted_pvc(
         &self,
         request: &ProvisioningRequest,

@@ -1,8 +1,9 @@
 //! Finds the node that has the source of a clone or restore, for drivers with local volumes.
 //!
-//! With leader election, a PVC moves to that node only if the driver's topology contains the node's
-//! name, as in `topology.disk.acme.io/node=node-1`. CreateVolume must also have returned NOT_FOUND
-//! or INVALID_ARGUMENT. After RESOURCE_EXHAUSTED, the scheduler selects a node again.
+//! If one provisioner manages the whole cluster, a PVC moves to that node only if the driver's
+//! topology contains the node's name, as in `topology.disk.acme.io/node=node-1`. CreateVolume must
+//! also have returned NOT_FOUND or INVALID_ARGUMENT. After RESOURCE_EXHAUSTED, the scheduler
+//! selects a node again.
 
 use std::time::Duration;
 
@@ -28,8 +29,9 @@ use crate::volumes::topology::check_allowed_topologies;
 /// Returns the node that stores the volume or snapshot from which a PVC is cloned or restored.
 /// Returns None if that data is not stored on one particular node.
 ///
-/// Fails if that node is gone or does not run the driver. If it differs from the PVC's
-/// `current_node`, also fails if it is cordoned, not ready, or not allowed by the StorageClass.
+/// Fails if the new volume cannot be created on that node, for example because the node is gone.
+/// `current_node` is the PVC's selected node. Any other node must also be ready, not cordoned, and
+/// allowed by the StorageClass.
 pub(super) async fn find_usable_source_node(
     context: &ControllerContext,
     source: &ResolvedSource,
@@ -53,8 +55,8 @@ pub(super) async fn find_usable_source_node(
     Ok(Some(node_name))
 }
 
-/// Checks that a node may become the selected node of a PVC: the StorageClass allows the node, and
-/// the node is ready and not cordoned.
+/// Checks that a node is suitable as the selected node of a PVC: the StorageClass allows the node,
+/// and the node is ready and not cordoned.
 async fn check_node_accepts_pvc(
     context: &ControllerContext,
     node_name: &str,
@@ -117,8 +119,10 @@ async fn node_of_source(
     node_with_labels(context, &labels).await
 }
 
-/// Returns the name of the node that has the given topology labels. Returns None if several nodes
-/// have them, or if the labels may describe a zone that happens to have only one node.
+/// Returns the name of the node that the given topology labels identify.
+///
+/// Returns None if several nodes have these labels. Also returns None if one node has them, but the
+/// labels might describe a whole zone and not that particular node.
 async fn node_with_labels(
     context: &ControllerContext,
     labels: &[(String, String)],

@@ -18,7 +18,8 @@ use crate::api::objects::Api;
 use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::runtime::context::ControllerContext;
 
-/// Returns the reason why the kubelet cannot expand a volume to `size`, or None if it may succeed.
+/// Returns the reason why the kubelet cannot expand a volume to `size`, or None if no obstacle is
+/// known.
 ///
 /// The free space is checked only for local volumes. Space that is reserved for other pending
 /// expansions on the node does not count as free.

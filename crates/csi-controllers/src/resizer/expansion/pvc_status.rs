@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::api::pvc_conditions::{self, PvcCondition};
 use crate::api::quantity::quantity_to_bytes;
 
-/// The PV annotation that holds the old size while the kubelet has not expanded the volume yet.
+/// The PV annotation that holds the size of a volume before an expansion, until the kubelet has
+/// finished that expansion.
 pub(super) const PRE_RESIZE_CAPACITY_ANNOTATION: &str =
     "volume.alpha.kubernetes.io/pre-resize-capacity";
 /// The key under which PVCs and PVs store their size, as in `spec.resources.requests.storage`.
@@ -36,7 +37,7 @@ const EXPANSION_CONDITIONS: [&str; 4] =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpansionProgress<'a> {
     Begun,
-    /// The expansion has failed with this message, but a retry may succeed.
+    /// The expansion has failed with this message, but a retry might succeed.
     Failed(&'a str),
     /// The expansion has failed with this message, and a retry cannot succeed until, for example,
     /// the user requests a smaller size or space is freed.
@@ -112,13 +113,12 @@ pub(super) fn is_used_by_pod(pvc: &PersistentVolumeClaim, pod: &DynamicObject) -
         && spec["volumes"].as_array().is_some_and(|volumes| volumes.iter().any(refers_to_pvc))
 }
 
-/// Returns the size to which a PVC's volume has to be expanded now.
+/// Returns the size to which a PVC's volume has to be expanded now, or None if the resizer has
+/// nothing to do.
 ///
-/// Returns None if the volume is large enough, or if the kubelet is working on the expansion.
-///
-/// The result is usually the size that the PVC requests. It is the size of an earlier expansion if
-/// that expansion has to be finished first, for example because ControllerExpandVolume may still be
-/// running. `has_controller_expansion` says whether the driver supports that call.
+/// This is usually the size that the PVC requests. But if an earlier expansion has to be finished
+/// first, the result is the target size of that expansion. `has_controller_expansion` says whether
+/// the driver supports ControllerExpandVolume.
 pub(super) fn next_target_size<'a>(
     pvc: &'a PersistentVolumeClaim,
     pv: &PersistentVolume,

@@ -63,7 +63,7 @@ pub(super) fn set_in_tree_source(
     zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
-/// Returns a volume ID without its optional prefix `aws://ZONE/`.
+/// Returns an EBS volume ID without its optional prefix `aws://ZONE/`.
 fn bare_volume_id(volume_id: &str) -> Result<&str, String> {
     let Some(url) = volume_id.strip_prefix("aws://") else { return Ok(volume_id) };
     // The kubelet parses the ID as a URL. With escapes or a query, it would get a different ID.

@@ -23,7 +23,8 @@ pub(super) const BETA_KEYS: TopologyLabelKeys = TopologyLabelKeys {
     zone: "failure-domain.beta.kubernetes.io/zone",
     region: "failure-domain.beta.kubernetes.io/region",
 };
-/// The separator between several zones in the value of one label.
+/// The separator in the value of a PV's zone label that lists several zones, as in
+/// `zone-a__zone-b`.
 pub(super) const ZONE_SEPARATOR: &str = "__";
 
 /// A function that returns the region in the name of a zone, or None if the name is invalid.
