@@ -314,7 +314,8 @@ async fn run_with_fast_clock<T>(work: impl Future<Output = T>) -> (T, Duration) 
 }
 
 #[tokio::test]
-async fn watches_without_events_share_one_http2_connection_and_fail_if_the_connection_hangs() {
+async fn idle_watches_stay_open_on_one_http2_connection_and_fail_when_that_connection_stops_responding()
+ {
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(json!({})).await;
     let mut first = Box::pin(start_watch(&client).await);
@@ -342,7 +343,8 @@ async fn watches_without_events_share_one_http2_connection_and_fail_if_the_conne
 }
 
 #[tokio::test]
-async fn a_watch_reconnects_if_a_periodic_test_request_on_its_connection_returns_500() {
+async fn a_watch_moves_to_a_new_connection_if_the_periodic_health_check_of_its_connection_returns_500()
+ {
     let server = TlsServer::start("server", HTTP2).await;
     let mut cluster = crate::TestCluster::start().await;
     let mut config = kube::Config::new(server.url.parse().unwrap());
@@ -474,7 +476,7 @@ async fn empty_and_unused_kubeconfig_fields_are_ignored() {
 }
 
 #[tokio::test]
-async fn a_token_file_is_trimmed_and_read_again_after_a_401_or_after_a_minute() {
+async fn the_api_client_trims_its_token_file_and_reads_it_again_after_a_401_or_after_a_minute() {
     let server = TlsServer::start("server", HTTP2).await;
     server.write("token", "old\n");
     let client = server.client(json!({"tokenFile": "token"})).await;
@@ -492,7 +494,8 @@ async fn a_token_file_is_trimmed_and_read_again_after_a_401_or_after_a_minute() 
 }
 
 #[tokio::test]
-async fn a_replaced_client_certificate_is_used_after_a_minute_even_if_it_is_x509_version_1() {
+async fn the_api_client_reloads_a_changed_certificate_file_after_a_minute_and_accepts_x509_version_1()
+ {
     let server = TlsServer::start("server", HTTP2).await;
     let install_certificate =
         |name| server.write("user.crt", fs::read(fixture_path(&format!("{name}.crt"))).unwrap());

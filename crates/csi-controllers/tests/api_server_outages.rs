@@ -30,7 +30,8 @@ async fn a_volume_is_deleted_even_if_a_proxy_briefly_returns_a_false_404_for_its
 }
 
 #[tokio::test]
-async fn local_volumes_are_created_and_deleted_if_an_old_etcd_refuses_watches_from_version_0() {
+async fn provisioning_and_deletion_work_if_the_api_server_refuses_watches_from_resource_version_0()
+{
     let cluster = TestCluster::start().await;
     cluster.api.use_old_etcd();
     cluster.create_pvc("data", &[]);
@@ -122,8 +123,8 @@ async fn an_attached_volume_is_not_deleted_even_if_the_watch_has_missed_its_volu
 }
 
 #[tokio::test]
-async fn a_failed_attach_is_retried_at_once_after_an_annotation_edit_but_not_after_a_status_update()
-{
+async fn editing_a_volume_attachments_annotations_but_not_its_status_retries_a_failed_attach_at_once()
+ {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.driver.fail_next_calls([Status::internal("wrong password")]);

@@ -27,7 +27,7 @@ fn run_controllers_with_unready_driver(cluster: &mut TestCluster) {
 }
 
 #[tokio::test]
-async fn controllers_emit_a_warning_while_the_driver_is_not_ready_and_call_it_as_soon_as_it_is_ready()
+async fn with_the_gate_on_readiness_flag_controllers_warn_and_delay_their_calls_until_the_driver_is_ready()
  {
     let provisioning = TestCluster::start().await;
     provisioning.create_pvc("data", &[]);
@@ -48,7 +48,7 @@ async fn controllers_emit_a_warning_while_the_driver_is_not_ready_and_call_it_as
 }
 
 #[tokio::test]
-async fn while_the_driver_is_not_ready_volumes_are_detached_but_not_attached() {
+async fn with_the_gate_on_readiness_flag_an_unready_driver_gets_detach_calls_but_no_attach_calls() {
     let mut cluster = start_with_attachment().await;
     run_controllers_with_unready_driver(&mut cluster);
     eventually("the VolumeAttachment shows the reason", || {
@@ -67,7 +67,8 @@ async fn while_the_driver_is_not_ready_volumes_are_detached_but_not_attached() {
 }
 
 #[tokio::test]
-async fn a_node_publishes_zero_capacity_while_its_driver_is_not_ready() {
+async fn with_the_gate_on_readiness_flag_a_node_publishes_zero_capacity_while_its_driver_is_not_ready()
+ {
     let mut cluster = TestCluster::start().await;
     run_controllers_with_unready_driver(&mut cluster);
     let has_capacity = |size| {
@@ -270,7 +271,7 @@ async fn the_setting_to_wait_for_a_ready_driver_can_be_turned_on_and_off_while_t
 }
 
 #[tokio::test]
-async fn controllers_that_restart_after_the_driver_became_ready_report_that_they_are_no_longer_paused()
+async fn controllers_paused_by_an_unready_driver_emit_a_recovery_event_even_if_they_restarted_meanwhile()
  {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--gate-on-readiness");

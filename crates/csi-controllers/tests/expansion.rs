@@ -93,7 +93,8 @@ fn expand_on_node(cluster: &TestCluster, name: &str) {
 }
 
 #[tokio::test]
-async fn a_node_only_volume_expansion_finishes_even_if_the_resizer_crashes_at_any_api_request() {
+async fn for_a_volume_that_only_the_kubelet_expands_the_resizer_recovers_from_a_crash_at_any_api_request()
+ {
     let is_pending = |cluster: &TestCluster| {
         let pv = cluster.api.get("persistentvolumes", "data").unwrap();
         resize_status_and_pv_size(cluster, "data") == (json!("NodeResizePending"), json!("2Gi"))
@@ -117,7 +118,8 @@ async fn a_node_only_volume_expansion_finishes_even_if_the_resizer_crashes_at_an
 }
 
 #[tokio::test]
-async fn a_second_expansion_starts_from_the_size_that_the_first_expansion_reached() {
+async fn after_two_expansions_the_pre_resize_capacity_annotation_of_the_pv_has_the_size_after_the_first()
+ {
     let cluster = start_resizer("2Gi").await;
     cluster.run_controllers();
     let is_pending = |size| {
@@ -222,7 +224,8 @@ async fn the_resizer_resumes_an_expansion_after_a_crash_but_does_not_retry_after
 }
 
 #[tokio::test]
-async fn if_the_pvc_size_is_lowered_during_a_failing_expand_call_the_next_call_uses_the_new_size() {
+async fn if_the_pvc_size_is_lowered_while_controller_expand_volume_is_failing_the_retry_uses_the_new_size()
+ {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "10Ti").await;
     // The PVC still names its former provisioner, because it was moved to this volume.
@@ -247,7 +250,7 @@ async fn if_the_pvc_size_is_lowered_during_a_failing_expand_call_the_next_call_u
 }
 
 #[tokio::test]
-async fn the_handle_volume_inuse_error_flag_delays_retrying_an_expansion_until_the_pod_has_finished()
+async fn with_the_handle_volume_inuse_error_flag_a_refused_expansion_waits_until_no_pod_uses_the_pvc()
  {
     for waits_for_pod in [true, false] {
         let mut cluster =
@@ -268,7 +271,7 @@ async fn the_handle_volume_inuse_error_flag_delays_retrying_an_expansion_until_t
 }
 
 #[tokio::test]
-async fn a_refused_expansion_of_a_volume_in_use_is_retried_after_the_maximum_backoff_or_resizer_restart()
+async fn an_expansion_refused_while_a_pod_uses_the_pvc_is_retried_after_the_maximum_backoff_or_a_restart()
  {
     for restarts in [false, true] {
         let mut cluster =
@@ -289,8 +292,8 @@ async fn a_refused_expansion_of_a_volume_in_use_is_retried_after_the_maximum_bac
 }
 
 #[tokio::test]
-async fn an_expansion_fails_if_the_driver_returns_less_than_requested_until_the_pvc_requests_less()
-{
+async fn an_expansion_fails_if_the_driver_returns_too_small_a_size_and_succeeds_once_the_request_is_lowered()
+ {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
     cluster.driver.limit_volume_size(2 << 30);
@@ -307,7 +310,7 @@ async fn an_expansion_fails_if_the_driver_returns_less_than_requested_until_the_
 }
 
 #[tokio::test]
-async fn an_expand_response_below_the_pv_capacity_lowers_the_capacity_unless_the_returned_size_is_0()
+async fn if_controller_expand_volume_returns_a_nonzero_size_below_the_pv_capacity_the_capacity_is_lowered()
  {
     for (reported, expected) in [(512 << 20, "512Mi"), (0, "5Gi")] {
         let cluster =
@@ -334,7 +337,8 @@ async fn the_pvc_field_allocated_resources_keeps_the_requested_size_if_the_drive
 }
 
 #[tokio::test]
-async fn controller_modify_volume_gets_the_modify_secret_or_else_the_expand_secret() {
+async fn controller_modify_volume_gets_the_pvs_controller_modify_secret_or_else_its_controller_expand_secret()
+ {
     let annotations = json!({
         "volume.kubernetes.io/controller-modify-secret-name": "modify",
         "volume.kubernetes.io/controller-modify-secret-namespace": "default",

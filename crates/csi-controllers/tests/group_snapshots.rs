@@ -117,7 +117,7 @@ async fn deleting_a_pre_provisioned_group_snapshot_waits_until_its_deletion_secr
 }
 
 #[tokio::test]
-async fn group_snapshots_work_even_if_the_first_capabilities_call_fails() {
+async fn a_group_snapshot_is_created_even_if_querying_the_drivers_capabilities_fails_at_first() {
     let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     cluster.driver.fail_next_calls([Status::internal("not logged in yet")]);
     cluster.run_controllers();
@@ -126,8 +126,8 @@ async fn group_snapshots_work_even_if_the_first_capabilities_call_fails() {
 }
 
 #[tokio::test]
-async fn if_the_driver_cannot_list_snapshots_a_group_member_becomes_ready_when_its_group_is_ready()
-{
+async fn if_the_driver_lacks_list_snapshots_a_snapshot_in_a_group_becomes_ready_only_with_its_group()
+ {
     let mut cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     let socket = cluster.directory.path().join("simple.sock");
     (cluster.driver, cluster.stop_driver) = fake_driver::FakeDriver::start_with_name(

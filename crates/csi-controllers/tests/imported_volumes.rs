@@ -99,7 +99,7 @@ async fn a_volume_that_two_pvs_refer_to_is_deleted_only_when_both_pvs_are_releas
 }
 
 #[tokio::test]
-async fn deleting_a_half_provisioned_pvc_while_the_provisioner_is_down_causes_a_volume_leak_warning()
+async fn a_leak_warning_is_emitted_if_a_pvc_whose_volume_has_no_pv_is_deleted_while_the_provisioner_is_down()
  {
     let [local, mut shared] = start_local_and_shared_clusters().await;
     local.api.forbid("POST persistentvolumes");
@@ -123,7 +123,8 @@ async fn deleting_a_half_provisioned_pvc_while_the_provisioner_is_down_causes_a_
 }
 
 #[tokio::test]
-async fn a_local_volume_is_kept_if_a_second_pv_has_its_handle_unless_that_pv_is_for_another_node() {
+async fn deleting_a_pvc_keeps_its_local_volume_if_a_second_pv_usable_on_that_node_refers_to_the_volume()
+ {
     let affinity_to = |key, node| {
         let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [node]}]});
         json!({"required": {"nodeSelectorTerms": [term]}})

@@ -48,7 +48,7 @@ async fn request_attach_and_expansion(cluster: &TestCluster, driver: &str) {
 }
 
 #[tokio::test]
-async fn a_new_gce_disk_is_reported_as_leaked_if_the_pvc_got_a_pv_for_a_same_named_disk_in_another_zone()
+async fn a_new_gce_disk_is_reported_as_leaked_if_its_pvc_is_bound_to_a_disk_of_that_name_in_another_zone()
  {
     let driver = "pd.csi.storage.gke.io";
     let cluster = start_with_in_tree_pvc(driver, driver).await;

@@ -160,7 +160,7 @@ async fn a_replica_with_a_ready_driver_takes_the_lease_from_a_leader_whose_drive
 }
 
 #[tokio::test]
-async fn a_volume_leak_warning_is_emitted_if_a_half_provisioned_pvc_is_deleted_after_a_leader_change()
+async fn a_leak_warning_is_emitted_if_create_volume_times_out_then_the_leader_changes_and_the_pvc_is_deleted()
  {
     let [first, second] = start_two_replicas(&format!(
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
@@ -205,7 +205,7 @@ async fn the_volume_of_a_pvc_deleted_after_create_volume_timed_out_is_deleted_de
 }
 
 #[tokio::test]
-async fn a_former_leader_repeats_a_timed_out_create_volume_of_a_deleted_pvc_even_if_reading_pvcs_fails()
+async fn a_former_leader_retries_a_timed_out_create_volume_for_a_deleted_pvc_even_if_it_cannot_read_pvcs()
  {
     let [first, second] = start_two_replicas(&format!(
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"

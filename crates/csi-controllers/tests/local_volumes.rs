@@ -51,8 +51,8 @@ async fn start_with_refused_clone(source_node: &str, is_central: bool, code: Cod
 }
 
 #[tokio::test]
-async fn the_create_volume_error_code_decides_whether_a_clone_pvc_moves_to_the_node_of_its_source()
-{
+async fn if_a_clone_fails_the_error_code_decides_whether_its_pvc_moves_to_the_node_of_the_source_volume()
+ {
     let moved = "SourceNodeSelected";
     let failed = "ProvisioningFailed";
     for (source_node, is_central, code, selected, event, text) in [
@@ -83,7 +83,8 @@ async fn with_the_node_deployment_flag_a_clone_pvc_is_rescheduled_if_its_node_la
 }
 
 #[tokio::test]
-async fn a_clone_pvc_is_assigned_to_the_node_of_its_source_volume_once_that_node_is_uncordoned() {
+async fn a_failed_clone_pvc_moves_to_the_cordoned_node_of_its_source_volume_only_after_an_uncordon()
+{
     let mut cluster = start_with_refused_clone("node-2", false, Code::InvalidArgument).await;
     cluster.set_flags("--retry-interval-start=50ms");
     cluster.driver.fail_next_calls((0..20).map(|_| Status::invalid_argument("refused")));
@@ -95,7 +96,7 @@ async fn a_clone_pvc_is_assigned_to_the_node_of_its_source_volume_once_that_node
 }
 
 #[tokio::test]
-async fn a_clone_pvc_is_not_moved_to_a_node_that_is_unready_or_cordoned_or_outside_allowed_topologies()
+async fn a_failed_clone_pvc_does_not_move_to_its_sources_node_if_that_is_unready_cordoned_or_not_allowed()
  {
     let only_node_1 =
         json!([{"matchLabelExpressions": [{"key": TOPOLOGY_KEY, "values": ["node-1"]}]}]);
@@ -139,7 +140,7 @@ async fn the_selected_node_annotation_of_a_pending_pvc_is_removed_if_that_node_n
 }
 
 #[tokio::test]
-async fn a_restarted_provisioner_deletes_its_unused_local_volume_if_the_pvc_was_bound_on_another_node()
+async fn a_provisioner_that_crashed_in_create_volume_deletes_the_volume_if_another_node_provisioned_the_pvc()
  {
     for (has_same_id, is_imported) in [(false, false), (true, false), (false, true)] {
         let cluster = start_with_two_nodes().await;

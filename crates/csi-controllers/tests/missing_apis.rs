@@ -54,8 +54,7 @@ async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_prov
 }
 
 #[tokio::test]
-async fn the_status_report_warns_if_the_cluster_has_only_the_unsupported_v1beta1_group_snapshot_api()
- {
+async fn status_command_warns_if_the_cluster_has_only_the_unsupported_v1beta1_group_snapshot_api() {
     let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1beta2");
@@ -122,8 +121,8 @@ async fn if_the_csinodes_api_is_missing_a_volume_attachment_gets_an_error_that_n
 }
 
 #[tokio::test]
-async fn the_status_report_lists_a_missing_kubernetes_api_as_unchecked_and_still_reads_the_other_apis()
- {
+async fn status_command_lists_a_missing_kubernetes_api_as_unchecked_and_still_reads_the_other_apis()
+{
     let (api, address) = FakeApiServer::start().await;
     api.put("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": "disk.acme.io"}));
     api.remove_api("csinodes");
@@ -140,7 +139,8 @@ async fn the_status_report_lists_a_missing_kubernetes_api_as_unchecked_and_still
 }
 
 #[tokio::test]
-async fn kube_get_opt_returns_none_if_the_api_server_does_not_serve_the_resource_type() {
+async fn reading_an_optional_object_returns_none_if_the_api_server_does_not_serve_its_resource_type()
+ {
     let (api, address) = FakeApiServer::start().await;
     api.remove_api("csinodes");
     let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();

@@ -184,7 +184,7 @@ async fn a_csinode_annotation_shows_the_driver_version_and_readiness_and_is_remo
 }
 
 #[tokio::test]
-async fn the_drivers_csinode_annotation_is_replaced_when_it_restarts_with_another_version_or_name()
+async fn a_driver_that_restarts_with_another_version_or_name_gets_its_csinode_annotation_replaced()
 {
     for (name, version) in [(DRIVER_NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
         let node = TestNode::new().await;

@@ -120,7 +120,7 @@ async fn a_new_volume_is_reported_as_leaked_if_its_pvc_has_meanwhile_got_a_pv_fo
 }
 
 #[tokio::test]
-async fn a_create_volume_request_saved_by_an_old_release_for_a_deleted_pvc_causes_a_volume_leak_warning()
+async fn a_leak_warning_is_emitted_if_a_state_file_from_an_older_version_names_a_pvc_that_no_longer_exists()
  {
     let cluster = TestCluster::start().await;
     let directory = cluster.directory.path().join("unfinished-volumes");
@@ -197,7 +197,8 @@ async fn recreating_a_pvc_during_provisioning_creates_a_new_volume_and_deletes_t
 }
 
 #[tokio::test]
-async fn a_pvc_with_the_beta_storage_class_annotation_is_provisioned_but_a_prebound_pvc_is_not() {
+async fn the_provisioner_accepts_the_beta_storage_class_annotation_and_skips_a_pvc_that_already_names_a_pv()
+ {
     let cluster = TestCluster::start().await;
     cluster.create_pvc("old", &[("storageClassName", json!(null))]);
     let class = json!({"volume.beta.kubernetes.io/storage-class": "disk"});
@@ -431,7 +432,8 @@ async fn start_with_failed_clone(error: Status) -> TestCluster {
 }
 
 #[tokio::test]
-async fn a_deleted_source_pvc_is_kept_until_the_retry_of_its_clone_succeeds() {
+async fn deleting_the_source_pvc_of_a_failed_clone_is_delayed_until_a_retry_of_the_clone_succeeds()
+{
     let cluster = start_with_failed_clone(Status::internal("busy")).await;
     cluster.run_controllers();
     eventually("the clone is bound", || cluster.is_bound("clone")).await;
@@ -439,7 +441,7 @@ async fn a_deleted_source_pvc_is_kept_until_the_retry_of_its_clone_succeeds() {
 }
 
 #[tokio::test]
-async fn a_source_pvc_can_be_deleted_after_its_half_created_clone_and_the_clones_secret_are_deleted()
+async fn the_source_pvc_of_an_unfinished_clone_becomes_deletable_once_the_clone_pvc_and_its_secret_are_gone()
  {
     let cluster = start_with_failed_clone(Status::aborted("busy")).await;
     cluster.delete_pvc("clone");
@@ -450,7 +452,8 @@ async fn a_source_pvc_can_be_deleted_after_its_half_created_clone_and_the_clones
 }
 
 #[tokio::test]
-async fn a_pv_uses_the_old_storage_class_if_its_volume_was_created_before_the_class_was_replaced() {
+async fn if_the_storage_class_is_replaced_after_a_lost_create_volume_response_the_pv_uses_the_old_class()
+ {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     cluster.run_controllers();

@@ -98,8 +98,8 @@ async fn a_volume_attached_by_the_upstream_attacher_is_not_detached_if_its_pv_no
 }
 
 #[tokio::test]
-async fn an_attach_that_the_upstream_attacher_never_finished_is_not_undone_if_the_csinode_is_gone()
-{
+async fn an_unfinished_attach_by_external_attacher_gets_a_warning_and_no_detach_if_the_csinode_is_gone()
+ {
     let cluster = start_with_attachment().await;
     let metadata = json!({
         "finalizers": ["external-attacher/disk-acme-io"],
@@ -114,7 +114,8 @@ async fn an_attach_that_the_upstream_attacher_never_finished_is_not_undone_if_th
 }
 
 #[tokio::test]
-async fn the_driver_never_gets_the_secret_of_a_pv_that_now_belongs_to_another_driver() {
+async fn if_an_attached_pv_is_changed_to_another_driver_the_detach_uses_the_old_secret_and_not_the_new_one()
+ {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
     run_until_attached(&cluster).await;
@@ -128,8 +129,8 @@ async fn the_driver_never_gets_the_secret_of_a_pv_that_now_belongs_to_another_dr
 }
 
 #[tokio::test]
-async fn after_a_node_id_change_the_volume_is_attached_to_the_new_id_with_a_warning_about_the_old_id()
- {
+async fn if_a_nodes_csi_id_changes_the_attacher_attaches_to_the_new_id_and_warns_about_the_old_id()
+{
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
     run_until_attached(&cluster).await;
@@ -141,7 +142,7 @@ async fn after_a_node_id_change_the_volume_is_attached_to_the_new_id_with_a_warn
 }
 
 #[tokio::test]
-async fn a_detach_after_a_backup_restore_or_node_replacement_warns_that_the_volume_may_stay_attached()
+async fn a_detach_warns_of_a_possible_leak_if_the_node_was_replaced_or_the_attachment_came_from_a_backup()
  {
     type ClusterChange = fn(&TestCluster);
     // A restore from a backup gives the VolumeAttachment a new UID and no status.
@@ -254,7 +255,7 @@ fn pv_zone(pv: &Value) -> &Value {
 }
 
 #[tokio::test]
-async fn a_pvc_rescheduled_after_a_create_volume_timeout_uses_the_new_zone_unless_its_volume_exists()
+async fn a_pvc_moved_to_another_zone_after_a_create_volume_timeout_gets_the_old_zone_if_the_volume_is_there()
  {
     for (error, expected) in [(None, "b"), (Some(Status::already_exists("in zone a")), "a")] {
         let cluster = start_with_pvc_moved_after_timeout(error).await;

@@ -60,8 +60,8 @@ async fn the_attacher_stops_retrying_a_failed_reattach_once_list_volumes_shows_t
 }
 
 #[tokio::test]
-async fn a_reattached_volume_keeps_an_attach_error_if_fetching_its_publish_context_returns_aborted()
-{
+async fn the_attacher_reports_an_error_if_repeating_the_attach_of_an_already_attached_volume_returns_aborted()
+ {
     let cluster = start_attacher([]).await;
     wait_for_attachment_status(&cluster, "attached").await;
     cluster.driver.fail_next_calls([Status::deadline_exceeded("slow"), Status::aborted("busy")]);
@@ -173,7 +173,8 @@ async fn a_pv_that_the_api_server_rejects_is_retried_with_the_settings_of_a_recr
 }
 
 #[tokio::test]
-async fn deleting_a_pvc_while_the_api_server_rejects_its_pv_does_not_call_create_volume_again() {
+async fn a_pvc_deleted_while_the_api_server_rejects_its_pv_is_cleaned_up_without_a_second_create_volume()
+ {
     let cluster = start_with_rejected_pv().await;
     cluster.delete_pvc("data");
     wait_for_pv_attempts(&cluster, 3).await;

@@ -94,7 +94,7 @@ async fn a_volume_is_deleted_even_if_its_provisioner_secret_no_longer_exists() {
 /// The source PVCs and VolumeSnapshots already have the provisioner's finalizers when the
 /// provisioner starts, as if an earlier replica had added the finalizers and then stopped.
 #[tokio::test]
-async fn a_deleted_clone_or_restore_source_of_this_driver_loses_its_finalizer_unless_a_pvc_needs_it()
+async fn at_startup_the_provisioner_removes_its_leftover_finalizers_from_unused_clone_and_restore_sources()
  {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let clone_finalizer = "provisioner.storage.kubernetes.io/cloning-protection";
@@ -178,7 +178,8 @@ pub(crate) fn attachment(cluster: &TestCluster) -> Value {
 }
 
 #[tokio::test]
-async fn the_attacher_caches_the_csi_node_id_between_attaches_but_soon_uses_a_changed_id() {
+async fn the_attacher_caches_a_csi_node_id_for_concurrent_attaches_but_soon_notices_when_the_id_changes()
+ {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--worker-threads=20");
     let spec = attachment(&cluster)["spec"].take();
@@ -351,7 +352,7 @@ async fn a_volume_is_attached_again_if_list_volumes_no_longer_shows_it_as_attach
 }
 
 #[tokio::test]
-async fn an_externally_detached_volume_is_reattached_even_if_one_list_volumes_pagination_never_ends()
+async fn a_volume_detached_outside_kubernetes_is_reattached_even_if_list_volumes_once_returns_endless_pages()
  {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
@@ -505,7 +506,7 @@ async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_separate_pv_
 }
 
 #[tokio::test]
-async fn a_delayed_pvc_watch_event_does_not_recreate_a_deleted_volume_that_an_earlier_leader_created()
+async fn an_outdated_pending_pvc_in_a_watch_does_not_recreate_a_deleted_volume_made_by_an_earlier_leader()
  {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.create_pvc("data", &[]);
@@ -531,7 +532,8 @@ async fn a_delayed_pvc_watch_event_does_not_recreate_a_deleted_volume_that_an_ea
 }
 
 #[tokio::test]
-async fn a_delayed_pvc_watch_event_does_not_recreate_a_deleted_volume() {
+async fn an_outdated_pending_pvc_in_a_watch_does_not_recreate_a_deleted_volume_made_by_this_provisioner()
+ {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.driver.block_calls();
     cluster.create_pvc("data", &[]);

@@ -238,7 +238,7 @@ async fn delete_snapshot_is_not_called_for_a_pre_provisioned_snapshot_that_belon
 }
 
 #[tokio::test]
-async fn if_create_snapshot_returns_a_different_id_than_before_it_is_retried_only_after_a_user_edit()
+async fn the_snapshotter_stops_retrying_until_a_user_edit_if_a_repeated_create_snapshot_returns_a_new_id()
  {
     let mut cluster = start_snapshotter(|content| {
         content["metadata"]["labels"][BEING_CREATED_KEY] = json!("yes");

@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::{TEST_TIMEOUT, TestCluster, eventually};
 
 #[tokio::test]
-async fn the_status_report_detects_a_stuck_pvc_from_an_annotation_on_its_event_and_not_from_the_message()
+async fn status_command_detects_a_stuck_pvc_from_the_annotations_of_its_events_and_not_from_their_text()
  {
     let cluster = TestCluster::start().await;
     cluster

@@ -31,7 +31,8 @@ async fn hanging_requests_to_create_pvs_block_neither_attaching_volumes_nor_emit
 }
 
 #[tokio::test]
-async fn a_hanging_request_to_create_a_pv_causes_a_warning_only_after_the_api_servers_timeout() {
+async fn a_hanging_request_to_create_a_pv_causes_no_warning_after_35_seconds_but_does_after_50_seconds()
+ {
     let cluster = TestCluster::start().await;
     cluster.api.hang_request("POST persistentvolumes");
     cluster.create_pvc("data", &[]);

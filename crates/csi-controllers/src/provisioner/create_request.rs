@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn each_access_mode_of_a_pvc_becomes_one_volume_capability() {
+    fn each_access_mode_of_a_pvc_becomes_one_volume_capability_in_the_create_volume_request() {
         use Mode::*;
         let modes = ["ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany", "ReadWriteMany"];
         let provisioning = example_request(json!({"accessModes": modes}), json!({}));

@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pv_counts_as_recently_released_for_ten_seconds_after_its_phase_changes() {
+    fn a_released_pv_counts_as_recently_released_only_for_the_first_ten_seconds() {
         let now: Timestamp = "2026-01-02T03:04:15Z".parse().unwrap();
         for (released_at, expected) in [
             (json!("2026-01-02T03:04:14Z"), true),

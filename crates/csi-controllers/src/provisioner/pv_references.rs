@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pv_index_reports_a_volume_as_unshared_only_if_it_has_a_single_pv_that_is_released() {
+    fn a_volume_counts_as_not_shared_only_if_exactly_one_pv_refers_to_it_and_that_pv_is_released() {
         let references = PvReferenceIndex::default();
         for (pv, volume, expected) in [
             ("own", Some(("disk", true)), true),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_volume_id_is_read_directly_from_in_tree_cinder_portworx_and_vsphere_pvs() {
+    fn the_provisioner_finds_the_volume_id_in_in_tree_cinder_portworx_and_vsphere_pvs() {
         for (driver_name, spec) in [
             ("cinder.csi.openstack.org", json!({"cinder": {"volumeID": "disk"}})),
             ("pxd.portworx.com", json!({"portworxVolume": {"volumeID": "disk"}})),

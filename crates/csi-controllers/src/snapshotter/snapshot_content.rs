@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pre_provisioned_snapshot_must_be_assigned_to_a_node_before_the_driver_checks_or_deletes_it()
+    fn a_pre_provisioned_local_snapshot_is_checked_or_deleted_only_after_it_is_labelled_with_its_node()
      {
         let step_after = |changes: &[fn(&mut Value)]| {
             let content =
@@ -542,8 +542,8 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_class_secret_parameters_are_not_sent_to_the_driver_and_are_rejected_if_misspelled()
-    {
+    fn secret_name_parameters_of_a_snapshot_class_are_not_sent_to_the_driver_and_fail_if_misspelled()
+     {
         let config = ResolvedConfig::default();
         let request = |key: &str| {
             example_content(|_| {})

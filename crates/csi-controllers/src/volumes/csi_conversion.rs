@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pv_with_several_access_modes_gets_the_csi_mode_that_covers_them_all_or_else_an_error() {
+    fn several_access_modes_of_a_pv_are_merged_into_one_csi_access_mode_or_rejected_if_none_fits() {
         for (modes, expected) in [
             (vec!["ReadWriteOnce"], Ok(Mode::SingleNodeWriter)),
             (vec!["ReadWriteOnce", "ReadWriteMany"], Ok(Mode::MultiNodeMultiWriter)),

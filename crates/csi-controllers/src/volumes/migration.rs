@@ -256,7 +256,8 @@ mod tests {
     }
 
     #[test]
-    fn an_in_tree_storage_class_is_rejected_if_two_of_its_settings_both_specify_zones() {
+    fn an_in_tree_storage_class_is_rejected_if_it_sets_more_than_one_of_zone_zones_and_allowed_topologies()
+     {
         for class in [
             storage_class(json!({"zone": "a", "zones": "b"}), None),
             storage_class(json!({"zone": "a"}), Some((ZONE, &["a"]))),

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_in_tree_pv_is_deletable_only_if_its_annotations_name_this_driver_or_the_plugin_it_replaces()
+    fn an_in_tree_pv_is_deletable_only_if_annotated_with_this_csi_driver_or_its_in_tree_predecessor()
      {
         let name = "ebs.csi.aws.com".into();
         let scope = ManagedScope::Cluster { has_topology: true };

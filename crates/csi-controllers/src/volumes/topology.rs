@@ -458,7 +458,8 @@ mod tests {
     }
 
     #[test]
-    fn the_topology_of_the_selected_node_is_preferred_and_in_strict_mode_is_the_only_one_allowed() {
+    fn a_new_volume_prefers_the_zone_of_the_selected_node_and_requires_it_with_the_strict_topology_flag()
+     {
         let allowed_topologies = |values: Value| {
             let expression =
                 |(key, values): (&String, &Value)| json!({"key": key, "values": values});
@@ -510,8 +511,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pvc_without_a_selected_node_gets_the_topologies_of_all_nodes_or_an_error_if_there_are_none()
-     {
+    fn a_pvc_without_a_selected_node_is_allowed_in_every_zone_but_fails_if_no_node_has_a_topology()
+    {
         // Node b has a zone but no rack, and node c has no topology.
         let nodes = ["a z1 r1", "b z2 -", "c - -"];
         let description = describe_requirements(None, json!([]), false, &nodes).unwrap();
@@ -522,7 +523,8 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_that_chooses_a_zone_is_equal_for_pvcs_of_one_pod_and_differs_between_replicas() {
+    fn the_hash_that_chooses_a_zone_is_equal_for_pvcs_of_one_stateful_set_pod_and_differs_between_pods()
+     {
         assert_eq!(spreading_hash("data-web-1"), spreading_hash("logs-web-1"));
         assert_eq!(spreading_hash("data-web-2"), spreading_hash("data-web-1") + 1);
         assert_eq!(spreading_hash("web-2"), spreading_hash("data-web-2"));

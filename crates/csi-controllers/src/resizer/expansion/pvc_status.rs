@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_resizer_keeps_the_pvc_condition_node_resize_error_until_it_expands_to_another_size() {
+    fn the_resizer_clears_a_pvcs_node_resize_error_condition_only_when_it_tries_a_different_size() {
         let mut pvc = bound_pvc("2Gi", "1Gi", "2Gi", "NodeResizeInfeasible");
         let error = json!([{"type": "NodeResizeError", "status": "True"}]);
         pvc.status.as_mut().unwrap().conditions = from_value(error).unwrap();
