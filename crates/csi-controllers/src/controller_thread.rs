@@ -54,7 +54,8 @@ pub enum StartError {
     /// its node.
     #[error("the attacher works for the whole cluster; set --leader-election")]
     AttacherOnNode,
-    /// The thread cannot be created, or the state directory is not writable.
+    /// The thread for the controllers cannot be created, or the directory in `--state-dir` is not
+    /// writable.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -82,8 +83,8 @@ impl Controllers {
     /// Passes new values of the settings `gate_on_readiness` and `identity` to the running
     /// controllers, without restarting the controllers. All other settings are ignored.
     ///
-    /// Returns `false` if no thread is running. The caller then has to start the controllers again
-    /// for the settings to take effect.
+    /// Returns `false` if the controllers' thread was never started, because there was nothing to
+    /// run. The new values then take effect only after another call of [`start_with`].
     #[doc(hidden)]
     pub fn update(&self, settings: &Settings) -> bool {
         fn set_if_changed<T: PartialEq>(setting: &watch::Sender<T>, new: T) {
@@ -129,9 +130,9 @@ pub async fn start(
 /// A driver in Rust calls [`Args::serve`](crate::Args::serve) instead, as the [crate's front
 /// page](crate) shows.
 ///
-/// The controllers run in a separate thread, and wait until the driver is ready. If
-/// [`Settings::identity`] enables these features, that thread also publishes the driver's state on
-/// the CSINode, and removes the startup taint from the Node.
+/// The controllers run in a separate thread, and wait until the driver is ready. Depending on
+/// [`Settings::identity`], that thread also publishes the driver's state on the CSINode, and
+/// removes the startup taint from the Node.
 ///
 /// # Errors
 ///

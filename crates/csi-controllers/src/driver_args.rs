@@ -66,8 +66,8 @@ pub struct Args<R: VolumeScope> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServeError {
-    /// A flag or a setting of the plugin does not fit the kind of volumes, [`Local`] or [`Shared`],
-    /// that the type parameter of [`Args`] declares.
+    /// A flag or a setting of the [`Plugin`] contradicts the driver's kind of volumes, [`Local`] or
+    /// [`Shared`]. An example is `--state-dir` with shared volumes.
     #[error("{0}")]
     Contradiction(&'static str),
     /// The kubeconfig cannot be used.

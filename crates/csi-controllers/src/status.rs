@@ -42,7 +42,7 @@
 //!
 //! # Rolling updates
 //!
-//! Each phase of a rolling update may take a minute. Meanwhile, [`Node::updating`] or
+//! Each phase of a rolling update is allowed one minute. Meanwhile, [`Node::updating`] or
 //! [`Leader::updating`] is true, or [`Driver::updating_daemon_set`] is set.
 //!
 //! | phase | the minute starts when |
@@ -103,8 +103,8 @@
 //!
 //! Each list is read in pages, and only objects that wait are kept. Besides the drivers' pods,
 //! [`read`] reads the pods that do not run. It reads a running pod only if the pod fails to mount,
-//! or may use a volume that waits. It always reads the warning events of pods, and other events
-//! only if something waits.
+//! or possibly uses a volume that waits. It always reads the warning events of pods, and other
+//! events only if something waits.
 //!
 //! # Limits
 //!
@@ -201,14 +201,16 @@ pub struct Driver {
     pub outages: Option<Vec<Outage>>,
     /// The controllers that are paused because their driver is not ready.
     pub pauses: Option<Vec<Pause>>,
-    /// The features that our controllers cannot provide, because the cluster has only an older API.
+    /// One message for each feature, such as snapshots, that the driver's controllers cannot
+    /// provide, because the cluster serves the feature's API only in an older version.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsupported: Vec<String>,
     /// The PVCs that wait for an operation, such as provisioning or expansion, oldest first.
     pub claims: Option<Vec<Waiting>>,
     /// The VolumeAttachments that wait to be attached or detached, oldest first.
     pub attachments: Option<Vec<Waiting>>,
-    /// The volumes that pods wait for on their nodes, oldest first.
+    /// The volumes that a pod needs to have attached, mounted or unmounted, and for which the pod
+    /// is still waiting, oldest first.
     pub mounts: Option<Vec<Waiting>>,
     /// The PVs that wait for their deletion, or for a ready node that matches their node affinity,
     /// oldest first.

@@ -194,8 +194,9 @@ impl ControllerSupervisor {
 
     /// Waits until this leader should release its Lease because its driver is not ready.
     ///
-    /// After each notification of `handover_wanted`, this function lets the running reconciliations
-    /// finish. It then returns if the driver is still not ready.
+    /// The task that renews the Lease notifies `handover_wanted` to request the release. This
+    /// function then lets the running reconciliations finish, and returns if the driver is still
+    /// not ready. Otherwise it waits for the next notification.
     async fn wait_for_handover(&self, handover_wanted: &Notify, in_flight: &InFlightWork) {
         loop {
             handover_wanted.notified().await;
@@ -206,8 +207,9 @@ impl ControllerSupervisor {
         }
     }
 
-    /// Cleans up volumes that this replica began to create as the leader, and whose PVCs were
-    /// deleted. For that, it retries their CreateVolume calls while it waits for the Lease.
+    /// Cleans up the volumes that this replica began to create while it was the leader, and whose
+    /// PVCs were deleted. To do so, the replica retries their CreateVolume calls while it waits to
+    /// become the leader again.
     ///
     /// The new leader does not know about these volumes, so they would otherwise leak.
     async fn finish_orphaned_volumes(&self, driver: &Arc<DriverInfo>) -> Infallible {

@@ -49,8 +49,8 @@ use self::transport::{ClientPurpose, HttpTransport};
 /// manager of our writes.
 const DEFAULT_USER_AGENT: &str = concat!("csi-identity/", env!("CARGO_PKG_VERSION"));
 
-/// How long a read request to the API server waits for the response headers. This is also the
-/// longest time for which the body of any response, except a watch, may send no data.
+/// How long a read request to the API server waits for the response headers. This is also the idle
+/// timeout for the body of any response, except a watch.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a write request to the API server waits for the response headers.
 ///
@@ -60,7 +60,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(50);
 /// The default limit of concurrent requests for one client. Each concurrent request has its own
 /// connection, which takes memory in both the client and the server.
 pub(crate) const FEW_CONCURRENT_REQUESTS: usize = 8;
-/// The limit of concurrent requests for a controller that manages the whole cluster.
+/// The limit of concurrent API requests for a controller that manages the whole cluster.
 pub(crate) const MANY_CONCURRENT_REQUESTS: usize = 16;
 /// How many times a request is retried after HTTP 429, 503 or 504.
 const MAX_RETRIES: u32 = 5;
@@ -100,13 +100,14 @@ pub async fn log_in(config: Config, timeout: Duration) -> Result<Client, Connect
 /// The address, TLS settings, proxy and credentials of an API server. All clients that are created
 /// from one `ApiServer` share the credentials, but no connections.
 pub(crate) struct ApiServer {
-    /// The API server's address and other client settings. The tokens and the login plugin are
-    /// removed, because `credentials_provider` handles them.
+    /// The API server's address and other client settings, without the tokens and the kubeconfig's
+    /// login plugin (`exec`). The field `credentials_provider` handles both.
     config: Config,
     tls: TlsSettings,
     proxy: Option<ApiServerProxy>,
     credentials_provider: CredentialsProvider,
-    /// A counter that increases whenever all clients should replace their HTTP/1 connections.
+    /// The number of reconnects that were requested so far. When the number increases, all API
+    /// server clients replace their HTTP/1 connections.
     reconnect_count: AtomicU64,
     has_responded: AtomicBool,
 }

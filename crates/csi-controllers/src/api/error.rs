@@ -34,17 +34,17 @@ pub(crate) enum ReconcileError {
     /// interval for as long as the outage lasts.
     #[error("{}", to_single_line(.0))]
     ApiServerUnavailable(String),
-    /// The operation is still in progress, and nothing is wrong. The controller checks again after
-    /// a backoff, without a warning.
+    /// The controller's operation on the object, such as taking a snapshot, is still in progress,
+    /// and nothing is wrong. The controller checks again after a backoff, without a warning.
     #[error("{0}")]
     Pending(&'static str),
-    /// The operation has failed with this message. The controller reports the error, and retries
-    /// after a backoff.
+    /// Reconciling the object has failed with this message. The controller reports the error, and
+    /// retries after a backoff.
     #[error("{}", to_single_line(.0))]
     Failed(String),
-    /// Another object that the operation needs, such as a StorageClass, is missing or not ready.
-    /// The controller reports the error and retries after a backoff. The warning event also records
-    /// the cause for `csi-identity status`.
+    /// The object cannot be reconciled because another object, such as its StorageClass, is missing
+    /// or not ready. The controller reports the error, and retries after a backoff. The warning
+    /// event includes the [`FailureCause`], which `csi-identity status` reads.
     #[error("{}", to_single_line(.1))]
     Blocked(FailureCause, String),
     /// The controller lacks an RBAC permission. The controller reports the error, and retries after
@@ -98,12 +98,12 @@ impl ReconcileError {
         if let Self::Driver(code, _) = self { Some(*code) } else { None }
     }
 
-    /// Converts the error of a write request for an object that the controller has read
-    /// successfully.
+    /// Converts the error of a request that writes a Kubernetes object, after the controller has
+    /// read that object successfully.
     ///
-    /// The `From` conversion treats HTTP 500 as an outage of the API server, but this function
-    /// treats it as a failure of this one object. An unreachable admission webhook also causes HTTP
-    /// 500, and affects only some objects.
+    /// Unlike the `From` conversion, this function treats HTTP 500 as a failure of this one object,
+    /// and not as an outage of the API server. The reason is that an unreachable admission webhook
+    /// also causes HTTP 500, and affects only some objects.
     pub(crate) fn from_write_error(error: kube::Error) -> Self {
         match error {
             kube::Error::Api(status) if status.code == 500 => Self::from_rejected_request(&status),

@@ -12,8 +12,8 @@ pub(crate) enum FailureCause {
     DependencyMissing,
     /// The VolumeSnapshot to restore is not ready. The upload of a snapshot can take hours.
     SnapshotNotReady,
-    /// The cause is any other error, or an unknown annotation value that a later release has
-    /// written.
+    /// The operation has failed for a reason that has no variant of its own. An unknown value of
+    /// the Event annotation `csi-identity/cause` is also parsed as this variant.
     Other,
 }
 

@@ -62,8 +62,8 @@ pub(crate) struct EventRecorder {
     warnings: QueuedWarnings,
 }
 
-/// The warning Events that wait to be written. The key is a hash that is equal for warnings that
-/// replace each other.
+/// The warning Events that wait to be written. The key is a hash, usually of the object and the
+/// Event's `reason`. A new warning replaces a waiting warning with the same key.
 type QueuedWarnings = Arc<Mutex<HashMap<u64, Box<QueuedEvent>>>>;
 
 /// An event that waits to be written.
@@ -140,11 +140,11 @@ impl EventRecorder {
         );
     }
 
-    /// Emits a warning Event about a volume or snapshot that may be left behind in the storage
-    /// backend. The controllers do not delete that volume or snapshot, because it may be in use.
+    /// Emits a warning Event about a volume or snapshot that has possibly leaked in the storage
+    /// backend. The controllers do not delete that volume or snapshot, because it could be in use.
     ///
     /// `message` contains the ID of the volume or snapshot, and tells the user what to do. The
-    /// message is also logged, because the object may already be deleted, and events expire.
+    /// message is also logged, because events expire, and `involved_object` can already be deleted.
     pub(crate) fn report_leak(&self, involved_object: ObjectReference, message: &str) {
         tracing::warn!(
             kind = involved_object.kind,
@@ -204,7 +204,7 @@ struct EventWriter {
     client: Client,
     driver: String,
     instance: String,
-    /// Ensures that a missing RBAC permission is logged only once.
+    /// Ensures that a missing RBAC permission to write Events is logged only once.
     forbidden_warning: Once,
 }
 

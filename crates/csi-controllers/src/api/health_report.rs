@@ -45,8 +45,8 @@ pub struct Outage {
     pub method: String,
     /// Whether the driver calls hang or time out (`true`), or return an error (`false`).
     pub hanging: bool,
-    /// The time when the outage began: the time of the first failed driver call, or of the CSI
-    /// method's last successful call if that is later.
+    /// The time when the calls of a CSI method began to keep failing. This is the time of the first
+    /// failed call, or of the last successful call if that is later.
     pub since: Timestamp,
     /// The number of objects, such as PVCs, whose driver calls are failing.
     pub objects: usize,

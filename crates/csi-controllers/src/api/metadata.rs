@@ -117,8 +117,8 @@ pub(crate) fn change_finalizer(
     true
 }
 
-/// Returns `true` if a write has succeeded or the object was deleted, and `false` if the write has
-/// to be retried after a conflict.
+/// Returns `true` if a write to the API server has succeeded or its object was deleted, and `false`
+/// if the write has to be retried after a conflict.
 fn is_write_finished<T>(result: kube::Result<T>) -> Result<bool, ReconcileError> {
     match result.map_err(ReconcileError::from_write_error) {
         Ok(_) | Err(ReconcileError::ObjectDeleted) => Ok(true),

@@ -7,8 +7,9 @@
 use kube::core::Status;
 use serde_json::json;
 
-/// The reason that our HTTP client adds to `details.causes` of a 404 response if the cluster lacks
-/// a whole API, and not only one object. The response keeps its usual code and reason.
+/// The text that marks a 404 response as "the cluster lacks this whole API", as opposed to "this
+/// object does not exist". Our HTTP client adds the text to `details.causes` of the response, and
+/// leaves the response's `code` and `reason` as in any other 404.
 const MISSING_API_CAUSE: &str = "MissingAPI";
 
 /// The Kubernetes version that introduced each API, for the APIs that Kubernetes 1.13 (the first

@@ -35,8 +35,9 @@ pub(crate) struct Api<K> {
     client: Client,
     /// Builds the requests for the URL path of the resource.
     requests: Request,
-    /// The URL path of the resource in the namespace `default`, for cheap reads that test the
-    /// connection. It is `None` unless this client covers all namespaces of a namespaced resource.
+    /// The URL path of this resource in the namespace `default`, which is cheap to read for a test
+    /// of the API server connection. It is `None` if the client's normal path is cheap too, because
+    /// the resource is cluster-scoped or the client covers only one namespace.
     single_key_path: Option<String>,
     kind: PhantomData<fn() -> K>,
 }
@@ -88,8 +89,9 @@ impl<K: ApiObject> Api<K> {
         self.requests.url_path.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Returns the URL path of this resource for a cheap read that tests the connection. The path
-    /// covers at most one namespace, so a list that selects one name reads only one key of etcd.
+    /// Returns a URL path of this resource that is cheap to read, for a test of the API server
+    /// connection. The path covers at most one namespace, so a list that selects one name reads
+    /// only one key of etcd.
     pub(crate) fn single_key_path(&self) -> &str {
         self.single_key_path.as_ref().unwrap_or(&self.requests.url_path)
     }

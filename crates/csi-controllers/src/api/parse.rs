@@ -138,9 +138,10 @@ impl From<UnparsableObject> for kube::Error {
     }
 }
 
-/// Returns the name of the last JSON field before a parse error. If that name does not look like a
-/// field of the Kubernetes API, it may be a user's secret data, and the fixed text `metadata` is
-/// returned instead.
+/// Returns the name of the last JSON field before a parse error, for an error message.
+///
+/// A name that is long or not alphanumeric could be a user's secret data. In that case, the fixed
+/// text `metadata` is returned.
 fn field_before_error(text: &str, error: &serde_json::Error) -> String {
     let earlier_lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
     let position = earlier_lines.map(str::len).sum::<usize>() + error.column();

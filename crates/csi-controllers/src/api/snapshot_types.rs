@@ -53,7 +53,8 @@ pub(crate) struct SnapshotContentSpec {
     pub(crate) source_volume_mode: Option<String>,
     #[serde(rename = "volumeSnapshotClassName", alias = "volumeGroupSnapshotClassName")]
     pub(crate) class_name: Option<String>,
-    /// The VolumeSnapshot or VolumeGroupSnapshot that this content is bound to.
+    /// The VolumeSnapshot that this VolumeSnapshotContent is bound to, or the VolumeGroupSnapshot
+    /// in the case of a group snapshot.
     #[serde(rename = "volumeSnapshotRef", alias = "volumeGroupSnapshotRef")]
     pub(crate) snapshot_ref: ObjectReference,
 }

@@ -42,11 +42,11 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The longest backoff while the cluster lacks the watched API. This backoff is long, because the
 /// API appears only with a cluster upgrade or a new CRD.
 const MAX_BACKOFF_WITHOUT_API: Duration = Duration::from_secs(60);
-/// How long a watch request may stay open after the API server should have ended it. After this
-/// time, the watch counts as broken.
+/// How long the client still waits after the API server should have ended a watch request. If the
+/// request is still open after this time, the watch counts as broken.
 const WATCH_END_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The timeout of the first watch request after a failure. The request is short, because only an
-/// event or a regular end proves that the watch works again.
+/// The `timeoutSeconds` of the first watch request after a failure. The timeout is short, because a
+/// watch counts as working again only when an event arrives or the request ends without an error.
 const WATCH_SECONDS_AFTER_FAILURE: u32 = 5;
 
 /// A callback that receives each event of a watch. The callback must not block.
@@ -109,10 +109,10 @@ struct RunningWatch<K> {
     session: WatchSession,
     watch_health: Arc<WatchHealth>,
     listener: WatchListener<K>,
-    /// The resourceVersion at which the next request resumes, or `None` if all objects have to be
-    /// read.
+    /// The resourceVersion at which the next watch request resumes, or `None` if the watch first
+    /// has to read all objects.
     version: Option<String>,
-    /// The time when all objects were last read.
+    /// The time when the watch last read all existing objects.
     last_sync: Instant,
     /// The number of objects when the watch last read all objects. With more objects, the watch
     /// reads them again less often.
@@ -120,8 +120,9 @@ struct RunningWatch<K> {
     /// The time when the current list or watch request began, or last received data. If the request
     /// fails, the duration of the failure is measured from this time.
     last_activity: Instant,
-    /// The largest number of objects that any attempt to list all objects has received so far. An
-    /// attempt counts as progress only if it gets further. A complete list resets the number to 0.
+    /// The number of objects that the most successful of the failed attempts to list all objects
+    /// has received. A later attempt counts as progress only if it receives more objects. A
+    /// complete list resets the number to 0.
     max_listed_objects: u32,
     /// How many times in a row the server has refused to send the existing objects at the start of
     /// a watch request.
@@ -130,8 +131,8 @@ struct RunningWatch<K> {
 }
 
 impl<K: ApiObject> RunningWatch<K> {
-    /// Lists the objects if needed, makes one watch request, and waits for the backoff if either
-    /// step fails.
+    /// Runs one round of a watch: lists all objects if needed, and then makes one watch request. If
+    /// either step fails, sleeps for the backoff.
     async fn sync_and_watch_once(&mut self) {
         self.last_activity = Instant::now();
         if self.time_to_resync().is_zero() {
@@ -344,7 +345,8 @@ impl<K: ApiObject> RunningWatch<K> {
         self.back_off(is_new_error, &error).await;
     }
 
-    /// Logs the error if `is_new_error` is true, sleeps for the backoff, and doubles the backoff.
+    /// Sleeps for the backoff after a watch has failed, and then doubles the backoff. Logs the
+    /// error first if `is_new_error` is true.
     async fn back_off(&mut self, is_new_error: bool, error: &ReconcileError) {
         if is_new_error {
             tracing::warn!("cannot watch {}, retrying: {error}", self.watch_health.resource);

@@ -92,8 +92,8 @@ pub struct ClusterOptions {
 
 #[expect(deprecated, reason = "this is where the old fields reach their successors")]
 impl ClusterOptions {
-    /// Copies each deprecated field to the field of `settings` that replaces it, unless the field
-    /// of `settings` is already set.
+    /// Copies each deprecated field of these [`ClusterOptions`] to its replacement in `settings`,
+    /// unless the replacement is already set.
     pub(crate) fn copy_deprecated_fields_to(&self, settings: &mut Settings) {
         let default = Self::default();
         if settings.default_fstype.is_empty() {

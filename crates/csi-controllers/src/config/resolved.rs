@@ -15,11 +15,13 @@ pub(crate) use self::feature_gates::FeatureGates;
 use crate::config::tuning_flags::{DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX};
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
-/// How often the controllers of shared volumes read all objects again by default. external-attacher
-/// and external-resizer use the same period.
+/// The default time between two resyncs, in which the controllers read all Kubernetes objects
+/// again, if one process manages the whole cluster. external-attacher and external-resizer use the
+/// same period.
 const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
-/// How often the controllers of local volumes read all objects again by default. The period is
-/// long, because every node reads the objects.
+/// The default time between two resyncs, in which the controllers read all Kubernetes objects
+/// again, if each node manages its own volumes. The period is long, because every node reads the
+/// objects.
 const DEFAULT_RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
 
 /// The final configuration of the controllers. Most fields are named after their flag, and the
@@ -85,9 +87,9 @@ pub(crate) struct ResolvedConfig {
     pub(crate) node_deployment_base_delay: Option<Duration>,
     pub(crate) node_deployment_max_delay: Duration,
 
-    /// Whether the provisioner publishes CSIStorageCapacity objects. `None` means that no flag
-    /// decides this, as for local volumes. The provisioner then publishes the objects if the driver
-    /// supports GetCapacity.
+    /// Whether the provisioner publishes CSIStorageCapacity objects (`--enable-capacity`). The
+    /// value is `None` if each node manages its own volumes. The provisioner then publishes the
+    /// objects if the driver supports GetCapacity.
     pub(crate) enable_capacity: Option<bool>,
     /// The owner of the CSIStorageCapacity objects: 0 for this pod, 1 for the pod's owner, and so
     /// on. With `None`, this pod is the owner if its UID is known, and otherwise the objects have
@@ -306,8 +308,8 @@ impl ResolvedConfig {
     }
 
     /// Returns the timeout of the calls that query the driver's name and capabilities. Flags such
-    /// as `--provision-timeout` do not apply, because they may be set to hours, and all controllers
-    /// wait for these calls.
+    /// as `--provision-timeout` do not apply, because users can set them to hours, and all
+    /// controllers wait for these calls.
     pub(crate) fn startup_timeout(&self) -> Duration {
         self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(AgentOptions::default().timeout)
     }

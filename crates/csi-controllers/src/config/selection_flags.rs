@@ -16,8 +16,8 @@ pub(crate) enum BinaryKind {
     Local,
     /// A driver with shared volumes, which uses `Args<Shared>`.
     Shared,
-    /// A binary that manages the volumes of the whole cluster if `--leader-election` is set, and
-    /// otherwise the local volumes of its node.
+    /// A binary that supports both deployment modes. With `--leader-election`, it manages the
+    /// volumes of the whole cluster, and otherwise the local volumes of its node.
     Agent,
     /// The `csi-identity` CLI. clap accepts any combination of flags for it, because the CLI
     /// validates the combination itself.
@@ -26,9 +26,10 @@ pub(crate) enum BinaryKind {
     Custom,
 }
 
-/// The command-line flags of [`ClusterOptions`] for the `csi-identity` binary. If `IS_SIDECAR` is
-/// false, clap rejects most of the flags unless `--leader-election` is set. If it is true, clap
-/// accepts any combination.
+/// The command-line flags of [`ClusterOptions`] for the `csi-identity` binary.
+///
+/// `IS_SIDECAR` turns off clap's checks of which flags need each other. If it is false, clap
+/// rejects most of the flags unless `--leader-election` is set.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFlags<const IS_SIDECAR: bool>(ClusterOptions);
 

@@ -276,9 +276,11 @@ pub(crate) enum FlagGroup {
     NodeDeployment,
     Election,
     Provisioner,
-    /// The flags for how the provisioner of shared volumes uses the topology of the cluster.
+    /// The group of flags that configure how the provisioner uses the topology of the cluster, if
+    /// one process manages the volumes of all nodes.
     ClusterTopology,
-    /// The flags for how the provisioners of local volumes select a node for a PVC.
+    /// The group of flags that configure which node takes a PVC, if each node provisions its own
+    /// local volumes.
     Placement,
     Capacity,
     Attacher,

@@ -17,8 +17,8 @@ use csi_identity::{Readiness, RegistrationState};
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-/// The prefix of the key of the CSINode annotation in which a driver publishes its state. The
-/// driver's name follows the prefix. Every valid driver name is allowed there.
+/// The prefix of the key of the CSINode annotation in which a driver publishes its state. The rest
+/// of the key is the driver's name, which is always valid in an annotation key.
 pub(crate) const IDENTITY_ANNOTATION_PREFIX: &str = "csi-identity.github.io/";
 
 /// The width in bytes at which the lines of the driver's CSINode annotation are wrapped.
@@ -30,8 +30,8 @@ const MAX_TEXT_BYTES: usize = 1024;
 const READY_STATE: &str = "ready";
 const NOT_READY_STATE: &str = "not_ready";
 
-/// The version, capabilities and health that a driver on a node has published. The driver may have
-/// been killed since it wrote them.
+/// The version, capabilities and health that a driver has published in an annotation on its node's
+/// CSINode. The data can be out of date, because a killed driver cannot update the annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Identity {
@@ -90,8 +90,8 @@ impl Identity {
         }
     }
 
-    /// Returns this published driver state with all error messages and reasons cleared. Two results
-    /// are equal if the originals differ only in these texts.
+    /// Returns this published driver state with all error messages and reasons cleared, so that two
+    /// states can be compared without these texts.
     pub(crate) fn without_reasons(mut self) -> Self {
         self.readiness.reason.clear();
         if let Some(faults) = &mut self.faults {

@@ -31,13 +31,13 @@ impl NodeObjectClient {
         Self { client: client.clone(), objects, name: name.to_owned() }
     }
 
-    /// Reads the object, or returns `None` if it does not exist.
+    /// Reads this node's Node or CSINode object, or returns `None` if the object does not exist.
     pub(super) async fn get(&self) -> Result<Option<DynamicObject>, ReconcileError> {
         Ok(self.objects.get_opt(&self.name).await?)
     }
 
-    /// Returns a stream that yields the current object, and then the object after each change. An
-    /// item is `None` if the object does not exist.
+    /// Watches this node's Node or CSINode object. The stream yields the current object, and then
+    /// the object after each change. An item is `None` if the object does not exist.
     ///
     /// The server ends the stream after a few minutes.
     pub(super) async fn watch(
@@ -71,7 +71,7 @@ impl NodeObjectClient {
         Ok(stream::iter([Ok(current)]).chain(changes).boxed())
     }
 
-    /// Applies a JSON merge patch to the object.
+    /// Applies a JSON merge patch to this node's Node or CSINode object.
     pub(super) async fn patch(&self, patch: Value) -> Result<(), ReconcileError> {
         self.objects.patch(&self.name, &Patch::Merge(patch)).await?;
         Ok(())
@@ -107,8 +107,9 @@ impl RetryBackoff {
         self.log_failure(&format!("{kind} {name:?} not found; check --node-name or $NODE_NAME"));
     }
 
-    /// Sleeps before the next attempt. If `result` is a success, the backoff is reset first. If it
-    /// is an error, other than a conflict or a deleted object, the error is logged.
+    /// Sleeps for the backoff between two attempts. `result` is the result of the previous attempt:
+    /// a success resets the backoff first, and an error is logged, unless it is a conflict or a
+    /// deleted object.
     pub(super) async fn wait(&mut self, result: Result<(), ReconcileError>) {
         match result {
             Ok(()) => self.backoff = MIN_BACKOFF,

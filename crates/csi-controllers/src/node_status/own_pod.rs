@@ -32,10 +32,11 @@ impl OwnPod {
         Self::from_token(&token).unwrap_or_default()
     }
 
-    /// Returns the name of the pod's node, from the token or else from the Pod object. Transient
-    /// errors are retried.
+    /// Returns the name of the node on which this process runs. The name comes from the service
+    /// account token, or else from this process's Pod object. Transient errors are retried.
     ///
-    /// Returns `None` if the token names no pod, or if the Pod is missing or may not be read.
+    /// Returns `None` if the token names no pod, if the Pod does not exist, or if RBAC forbids
+    /// reading the Pod.
     pub(super) async fn find_node_name(&self, client: &Client) -> Option<String> {
         if self.node.is_some() {
             return self.node.clone();

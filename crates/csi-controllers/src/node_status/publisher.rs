@@ -35,8 +35,9 @@ pub(super) struct IdentityPublisher {
     /// until the driver has responded.
     driver: String,
     schedule: WriteSchedule,
-    /// The value of the CSINode annotation that this process last tried to write. The API server
-    /// may have stored the value even if no response arrived.
+    /// The value of the driver's CSINode annotation that this process last tried to write. It is
+    /// kept even if the write seemed to fail, because the API server can store a value although no
+    /// response arrives.
     last_sent: Option<String>,
     retry: RetryBackoff,
 }

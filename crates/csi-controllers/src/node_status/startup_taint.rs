@@ -53,8 +53,8 @@ impl StartupTaintRemover<'_> {
         }
     }
 
-    /// Watches the Node, and removes the taint whenever the driver is ready. Returns when the watch
-    /// ends.
+    /// Watches the Node, and removes the startup taint whenever the driver is ready. Returns when
+    /// the watch ends.
     async fn remove_taint_until_watch_ends(
         &self,
         retry: &mut RetryBackoff,

@@ -19,9 +19,9 @@ const BUCKET_SIZE: u32 = 10;
 /// The time in which the token bucket for writes of the driver's CSINode annotation gains one
 /// token.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
-/// How long this process waits before it restores an annotation that another process has
-/// overwritten. Without the delay, two processes with the same driver would overwrite each other as
-/// fast as they can.
+/// How long this process waits before it restores the driver's CSINode annotation after another
+/// process has overwritten it. Without the delay, two processes with the same driver would
+/// overwrite each other as fast as they can.
 const OVERWRITE_DELAY: Duration = Duration::from_secs(60);
 
 /// Decides whether and when the annotation with the driver's state on the CSINode has to be
@@ -58,7 +58,8 @@ impl WriteSchedule {
         self.stored = StoredAnnotation::NoObject;
     }
 
-    /// Records the value of the annotation that the watch has reported for the CSINode.
+    /// Records the current value of the driver's annotation on the CSINode, as a watch has reported
+    /// it. `annotation` is `None` if the CSINode has no annotation for the driver.
     pub(super) fn on_object(&mut self, annotation: Option<&str>, now: Instant) {
         self.stored = match (annotation, self.stored) {
             (None, _) => StoredAnnotation::NoAnnotation,
@@ -78,13 +79,13 @@ impl WriteSchedule {
         self.full_at = self.full_at.max(now) + TOKEN_INTERVAL;
     }
 
-    /// Whether `text` is the annotation value that this process last wrote.
+    /// Whether `text` is the value that this process last wrote to the driver's CSINode annotation.
     pub(super) fn has_written(&self, text: &str) -> bool {
         self.last_written.as_ref().is_some_and(|identity| identity.to_string() == text)
     }
 
-    /// Returns how long to wait before the driver state `wanted` may be written to the CSINode
-    /// annotation, or `None` if nothing has to be written.
+    /// Returns how long to wait before writing the driver state `wanted` to the CSINode annotation,
+    /// or `None` if nothing has to be written.
     pub(super) fn delay(&self, wanted: &Identity, now: Instant) -> Option<Duration> {
         let time_until_tokens = |tokens: u32| {
             let until_full = self.full_at.saturating_duration_since(now);

@@ -41,8 +41,8 @@ struct TrackedObjectState {
     call_context: CallContext,
     /// Whether the current attempt to reconcile the object has called the driver.
     has_called_driver: bool,
-    /// Whether failed driver calls of the current reconcile attempt do not count as evidence for an
-    /// outage. This is set if the attempt only cleans up after a deleted object.
+    /// Whether the detection of storage outages ignores the driver calls of the current attempt to
+    /// reconcile the object. This is set if the attempt only cleans up after a deleted object.
     ignores_failures: bool,
 }
 
@@ -103,8 +103,9 @@ impl Drop for TrackedObject {
     }
 }
 
-/// Sets the namespace under which the outage detection counts the driver calls for the object that
-/// this task reconciles. A cluster-scoped object uses the namespace of its PVC or VolumeSnapshot.
+/// Tells the detection of storage outages which namespace the current task's driver calls belong
+/// to. For a cluster-scoped object such as a PV, this is the namespace of its PVC or
+/// VolumeSnapshot.
 pub(crate) fn set_call_namespace(namespace: &str) {
     _ = CURRENT_OBJECT.try_with(|object| {
         namespace.clone_into(&mut object.state.lock().call_context.namespace);
@@ -112,29 +113,30 @@ pub(crate) fn set_call_namespace(namespace: &str) {
     });
 }
 
-/// Whether the outage detection knows a namespace for the object that this task reconciles: either
-/// the object's own namespace, or a namespace from [`set_call_namespace`].
+/// Whether the detection of storage outages knows which namespace the current task's driver calls
+/// belong to. It knows that for a namespaced object, and after [`set_call_namespace`].
 pub(crate) fn has_call_namespace() -> bool {
     CURRENT_OBJECT
         .try_with(|object| !object.state.lock().call_context.namespace.is_empty())
         .unwrap_or(false)
 }
 
-/// Tells the outage detection which node the next attach or detach calls of this task are for.
+/// Tells the detection of storage outages which node the current task's next attach or detach calls
+/// are for.
 pub(crate) fn set_call_node(node: &str) {
     _ = CURRENT_OBJECT
         .try_with(|object| object.state.lock().call_context.node = Some(node.to_owned()));
 }
 
-/// Tells the outage detection whether the next driver calls of this task copy data, as a clone,
-/// restore or snapshot does. These calls do not count as failed when they are slow.
+/// Tells the detection of storage outages whether the current task's next driver calls copy data,
+/// as a clone, restore or snapshot does. These calls do not count as failed when they are slow.
 pub(crate) fn set_call_copies_data(copies_data: bool) {
     _ = CURRENT_OBJECT
         .try_with(|object| object.state.lock().call_context.copies_data = copies_data);
 }
 
-/// Makes the outage detection ignore the object that this task reconciles: the object's earlier
-/// failed driver calls, and all failed calls of the current attempt.
+/// Makes the detection of storage outages ignore the failed driver calls for the object that the
+/// current task reconciles. This covers the earlier calls, and all calls of the current attempt.
 pub(crate) fn ignore_call_failures() {
     _ = CURRENT_OBJECT.try_with(|object| {
         object.state.lock().ignores_failures = true;
@@ -142,7 +144,7 @@ pub(crate) fn ignore_call_failures() {
     });
 }
 
-/// Records for the outage detection that this task has started a driver call for its object.
+/// Records that the current task has started a driver call, for the detection of storage outages.
 pub(crate) fn record_call_start(method: &'static str) {
     _ = CURRENT_OBJECT.try_with(|object| {
         let mut state = object.state.lock();
@@ -165,11 +167,11 @@ pub(crate) fn record_call_success(method: &'static str) {
     });
 }
 
-/// Records for the outage detection that this task's driver call has failed. `has_response` says
-/// whether the error comes from the driver itself.
+/// Records that the current task's driver call has failed, for the detection of storage outages.
+/// `has_response` is `false` if the driver sent no response.
 ///
-/// Usually returns `None`. If the call has timed out, and an earlier error for the same object says
-/// more about the cause, returns the message of that earlier error.
+/// If the call has timed out, and an earlier call for the same object had a more informative error,
+/// returns the message of that earlier error. Otherwise returns `None`.
 pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) -> Option<String> {
     let record = |object: &Arc<TrackedObject>| {
         object.tracker.history().record_failure(
@@ -182,9 +184,9 @@ pub(crate) fn record_call_failure(error: &ReconcileError, has_response: bool) ->
     CURRENT_OBJECT.try_with(record).ok()?
 }
 
-/// Records for the outage detection that a driver call could not be made, because its Secret cannot
-/// be read. This counts as a failed call, because one Secret often serves the volumes of all
-/// namespaces.
+/// Records that a driver call could not be made, because its Secret cannot be read. The detection
+/// of storage outages counts this as a failed call, because one Secret often serves the volumes of
+/// all namespaces.
 pub(crate) fn record_secret_failure(method: &'static str, error: &ReconcileError) {
     if matches!(error, ReconcileError::Failed(_) | ReconcileError::Forbidden(_)) {
         record_call_start(method);

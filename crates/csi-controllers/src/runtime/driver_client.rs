@@ -44,8 +44,8 @@ use crate::runtime::call_tracking;
 use crate::volumes::driver_info::{DriverInfo, LocalNode, ManagedScope};
 use crate::volumes::parameters::parameters_for_driver;
 
-/// The gRPC codes after which the outcome of a call is unknown. The driver may still be working on
-/// the call, or may have completed it.
+/// The gRPC codes after which the outcome of a driver call is unknown. The driver is possibly still
+/// working on the call, or has even completed it.
 pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Cancelled,
     Code::DeadlineExceeded,
@@ -71,8 +71,9 @@ pub(crate) struct DriverClient {
     /// Notified periodically while a driver call has no response. [`Self::keep_connected`] then
     /// tests whether the connection is dead.
     slow_call: Arc<Notify>,
-    /// The device and inode of the driver's socket file when [`Self::describe_driver`] last ran.
-    /// Other numbers at that path mean that a new driver process has replaced the socket.
+    /// The device and inode numbers of the driver's socket file when the driver's name was last
+    /// queried. If the file at that path now has other numbers, a new driver process has replaced
+    /// the socket.
     socket_id: Arc<Mutex<Option<FileId>>>,
     /// The driver's name from the latest GetPluginInfo response.
     name: Arc<Mutex<Option<String>>>,
@@ -103,8 +104,8 @@ impl Interceptor for TimeoutInterceptor {
 /// The driver's response to GetCapacity.
 pub(crate) struct CapacityReport {
     pub(crate) response: GetCapacityResponse,
-    /// The reason why the StorageClass can have no volumes in this topology segment, if the driver
-    /// gives a reason.
+    /// The driver's explanation of why it cannot create any volume for the StorageClass and
+    /// topology of a GetCapacity request, if the driver gives an explanation.
     pub(crate) no_capacity_reason: Option<String>,
 }
 
@@ -117,7 +118,8 @@ impl CapacityReport {
 }
 
 impl DriverClient {
-    /// Creates a client that connects at the first call. Each call may take up to `call_timeout`.
+    /// Creates a gRPC client for the driver, which connects at the first call. `call_timeout` is
+    /// the timeout of each call.
     pub(crate) fn new(endpoint: Endpoint, call_timeout: Duration, metrics: Metrics) -> Self {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
         Self {
@@ -186,13 +188,13 @@ impl DriverClient {
         }
     }
 
-    /// Replaces a dead connection to the driver. The connection counts as dead if the driver does
-    /// not respond over it, but does respond over a new connection. This happens if the old driver
-    /// process hangs, and a new process listens at the same path.
+    /// Runs forever, and replaces the connection to the driver whenever it is dead. A connection is
+    /// dead if the driver does not respond over it, but does respond over a new connection. This
+    /// happens if the old driver process hangs, and a new process listens at the same path.
     ///
-    /// Running calls are aborted only if the socket file was replaced. Otherwise the old connection
-    /// may merely have reached its limit of streams. HTTP/2 pings would be simpler, but drivers in
-    /// Go close a connection that sends pings.
+    /// The running calls are aborted only if the socket file was replaced, because otherwise the
+    /// old connection is possibly just at its limit of HTTP/2 streams. HTTP/2 pings would be
+    /// simpler, but drivers in Go close a connection that sends pings.
     pub(crate) async fn keep_connected(&self) -> Infallible {
         let get_plugin_info = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
@@ -317,10 +319,12 @@ impl DriverClient {
         Ok(CapacityReport { response, no_capacity_reason })
     }
 
-    /// Queries the driver's name, capabilities and node.
+    /// Queries the driver's name and capabilities. For a driver with local volumes, also queries
+    /// the node's name and topology.
     ///
     /// Without `--gate-on-readiness`, this function also calls Probe, and fails if the driver is
-    /// not ready. With that flag, each operation checks the readiness itself.
+    /// not ready. With that flag, the controllers check the readiness before each operation
+    /// instead.
     pub(crate) async fn describe_driver(
         &self,
         config: &ResolvedConfig,
@@ -431,8 +435,8 @@ impl DriverClient {
 }
 
 /// Records a failed driver call for the detection of storage outages, and returns the call's error.
-/// If the call has timed out, the message also quotes an earlier error for the same object that
-/// says more about the cause.
+/// The message of a timeout also quotes an earlier, more informative error for the same object, if
+/// there is one.
 fn record_failed_call(code: Code, message: String, has_response: bool) -> ReconcileError {
     let error = ReconcileError::Driver(code, message.clone());
     match call_tracking::record_call_failure(&error, has_response) {

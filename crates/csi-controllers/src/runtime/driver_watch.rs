@@ -138,8 +138,9 @@ impl DriverWatch {
         wait_for_change(&mut self.recoveries).await;
     }
 
-    /// Waits until one of these changes: the broken storage parts that Probe reports, the setting
-    /// `--gate-on-readiness`, or, while that setting is on, the driver's readiness.
+    /// Waits for a change in the driver's health: Probe reports other broken parts of the storage
+    /// backend, or the driver's readiness changes while `--gate-on-readiness` is on. Also returns
+    /// when that setting is turned on or off.
     pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
             () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
@@ -147,8 +148,8 @@ impl DriverWatch {
         }
     }
 
-    /// Checks that the controllers may make new driver calls. Fails if `--gate-on-readiness` is set
-    /// and the driver is not ready.
+    /// Fails if the controllers have to pause their driver calls, because `--gate-on-readiness` is
+    /// set and the driver is not ready.
     pub(crate) fn check_ready(&self) -> Result<(), ReconcileError> {
         match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
             Some(reason) if *self.gate_on_readiness.borrow() => {

@@ -40,8 +40,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_REPORTED_PAUSE: SignedDuration = SignedDuration::from_secs(10);
 /// How often the controllers check whether CRDs were installed or upgraded.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// How long the process waits at shutdown for the request that clears the Event about its
-/// controllers' problems.
+/// The timeout at shutdown for the API request that clears the Event in which this process reports
+/// the problems of its controllers.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the problems of the controllers in this process, and publishes them.

@@ -1,8 +1,9 @@
 //! Elects the one replica that runs a controller, with a Kubernetes Lease.
 //!
 //! A [`LeaseCandidate`] first waits in `acquire`, then leads during `keep_renewing`, and finally
-//! calls `release`, unless it has lost the Lease. A replica may work only during `keep_renewing`,
-//! which returns before the Lease can expire. [`election`] decides what is written to the Lease.
+//! calls `release`, unless it has lost the Lease. A replica is allowed to work only during
+//! `keep_renewing`, which returns before the Lease can expire. [`election`] decides what is written
+//! to the Lease.
 //!
 //! The Leases have the same names and rules as in the upstream sidecars: a replica takes a Lease
 //! after it has observed no change for the whole lease duration. An upstream sidecar and this
@@ -95,9 +96,9 @@ impl<'a> LeaseCandidate<'a> {
 
     /// Waits until this replica holds the Lease with this name.
     ///
-    /// If the requests for the Lease have been failing for [`STUCK_AFTER`], calls `set_stuck` with
-    /// the error. Calls `set_stuck` with `None` when the requests work again, or when another
-    /// replica leads.
+    /// `set_stuck` reports problems to the health check. It gets the error if the API requests for
+    /// the Lease have been failing for [`STUCK_AFTER`]. It gets `None` when the requests work
+    /// again, or when another replica is the leader.
     pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) {
         let lease = sanitize_name(lease);
         self.name.clone_from(&lease);

@@ -18,13 +18,13 @@ use crate::api::objects::Api;
 use crate::api::pagination::PAGE_SIZE;
 use crate::volumes::driver_info::DriverInfo;
 
-/// The time after which the nodes are counted for the second time. The interval doubles after each
-/// count, because the number of nodes with the driver changes quickly during the driver's rollout,
-/// and seldom afterwards.
+/// The time between the first and the second count of the nodes that run the driver. The interval
+/// doubles after each count, because the number changes quickly during the driver's rollout, and
+/// seldom afterwards.
 const FIRST_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
-/// A lower limit for the time between two counts of the nodes, per node. For example, with 100
-/// nodes, each node counts at most every 200 s.
+/// The minimum time between two counts of the cluster's nodes is this value multiplied by the
+/// number of nodes. For example, with 100 nodes, each node counts at most every 200 s.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(2);
 /// The assumed number of nodes if they cannot be counted, for example without the RBAC permission.
 const FALLBACK_NODE_COUNT: u32 = 3;

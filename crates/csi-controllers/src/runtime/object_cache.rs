@@ -49,14 +49,14 @@ pub(crate) struct ObjectCache<K> {
     /// The objects that are being deleted, and for which the controller has finished its cleanup,
     /// such as a detach. The cache never returns these objects.
     ///
-    /// The value says whether the object is known to exist. When the watch lists all objects again,
-    /// the value is `false` until the object appears in that list.
+    /// The `bool` says whether the object still exists. It is reset when the watch begins to list
+    /// all objects again, and the entries that are still `false` after that list are removed.
     finalized: HashMap<ObjectId, bool>,
     /// The UIDs of the objects that the cache never returns, so that the controller always reads
     /// them from the API server.
     ///
-    /// The value says whether the object is known to exist. When the watch lists all objects again,
-    /// the value is `false` until the object appears in that list.
+    /// The `bool` says whether the object still exists. It is reset when the watch begins to list
+    /// all objects again, and the entries that are still `false` after that list are removed.
     uncacheable: HashMap<Box<str>, bool>,
     kind: PhantomData<K>,
 }
@@ -90,8 +90,9 @@ pub(crate) enum CacheLookup<K> {
 }
 
 impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
-    /// Applies a watch event to the cache. Returns `false` if the event is older than the
-    /// controller's last write, and should be ignored.
+    /// Applies a watch event to the object cache. `needs_work` returns whether an object has to be
+    /// reconciled. Returns `false` if the event should be ignored, because it is older than the
+    /// controller's last write of the object.
     pub(crate) fn update(&mut self, event: &Event<K>, needs_work: impl FnOnce(&K) -> bool) -> bool {
         match event {
             Event::Apply(object) | Event::InitApply(object) => {
@@ -144,7 +145,8 @@ impl<K: Resource + Serialize + DeserializeOwned> ObjectCache<K> {
     /// from the API server. This lasts until the watch shows that the object is deleted or fully
     /// reconciled.
     ///
-    /// It also lasts when the watch lists all objects again, because a list can be outdated too.
+    /// A new list of all objects does not make the object cacheable again, because a list can be
+    /// outdated too.
     pub(crate) fn always_read_from_api(&mut self, id: &ObjectId) {
         self.uncacheable.insert(id.uid.as_deref().unwrap_or_default().into(), true);
     }
@@ -287,10 +289,10 @@ mod tests {
         assert!(cache.entries.is_empty() && cache.finalized.is_empty());
     }
 
-    /// Checks that the cache does not return an object after `always_read_from_api`, whichever
-    /// watch event that call follows. An outdated PVC would make the provisioner create its volume
-    /// again. The object stands for a PVC that gets a label at resourceVersion 2, and is bound at
-    /// resourceVersion 3.
+    /// Checks that the object cache never returns an object after a call of `always_read_from_api`,
+    /// whatever watch events come before or after that call. An outdated PVC would make the
+    /// provisioner create its volume again. The test object stands for a PVC that gets a label at
+    /// resourceVersion 2, and is bound at resourceVersion 3.
     #[test]
     fn the_object_cache_never_returns_an_object_that_is_marked_to_be_always_read_from_the_api_server()
      {

@@ -34,9 +34,9 @@ use crate::volumes::ownership::ObjectOwner;
 /// PVs can be listed first. The limit is needed because these lists may be slow or forbidden.
 const MAX_PVC_WATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// With local volumes, each node reads all watched objects again periodically. That period is at
-/// least this time multiplied by the number of nodes, so that the load on the API server does not
-/// grow with the cluster.
+/// The minimum time between two resyncs, in which a node reads all watched objects again, is this
+/// value multiplied by the number of nodes. The load on the API server therefore does not grow with
+/// the cluster. This applies only if each node manages its own volumes.
 const RESYNC_TIME_PER_NODE: Duration = Duration::from_secs(10);
 
 /// The watch listeners and background tasks of the controllers that run together.
@@ -48,8 +48,9 @@ pub(crate) struct SharedWatches {
     pub(crate) pv_listeners: WatchListeners<PersistentVolume>,
     pub(crate) storage_class_listeners: WatchListeners<StorageClass>,
     pub(crate) attachment_listeners: WatchListeners<VolumeAttachment>,
-    /// Whether a controller cannot work without the VolumeAttachment watch. This is true for the
-    /// attacher. The provisioner needs the watch only to delay deletions.
+    /// Whether one of the running controllers cannot work without the VolumeAttachment watch. This
+    /// is true if the attacher runs. The provisioner uses the watch only to delay the deletion of
+    /// attached volumes.
     pub(crate) is_attachment_watch_essential: bool,
     pub(crate) session: WatchSession,
     client: Client,
@@ -93,9 +94,9 @@ impl SharedWatches {
         self.spawn(watch.run(self.session.clone(), listener));
     }
 
-    /// Returns an index of the PVs that are attached to a node. A VolumeAttachment listener that is
-    /// added after this call can rely on the index: each watch event updates the index before it
-    /// reaches that listener.
+    /// Returns an index of the PVs that are attached to a node, which the VolumeAttachment watch
+    /// keeps up to date. Each watch event updates the index before it reaches any listener that is
+    /// added after this call.
     pub(crate) fn attached_pvs(&mut self) -> AttachedPvs {
         let attached = self.attached.get_or_insert_with(|| {
             let attached = AttachedPvs::default();
@@ -184,8 +185,8 @@ impl SharedWatches {
         pending().await
     }
 
-    /// Adds a task that makes this node read all watched objects again less often, the more nodes
-    /// the cluster has.
+    /// Adds a task that lengthens the time between two resyncs in proportion to the number of
+    /// nodes. In a resync, this node reads all watched objects again.
     fn spread_resyncs(&mut self) {
         let Some(node_count) = self.node_count.clone() else { return };
         let session = self.session.clone();

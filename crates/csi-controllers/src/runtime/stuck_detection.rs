@@ -22,8 +22,8 @@ use crate::runtime::metrics::ControllerMetrics;
 /// How long a controller must be unable to use the API server to count as stuck. A normal restart
 /// of an API server is shorter, and so does not count.
 pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
-/// How long restarted watches must run without a failure before their controller no longer counts
-/// as stuck.
+/// How long the restarted watches of a controller must run before the health check stops reporting
+/// that the controller cannot use the API server.
 const WATCHES_WORK_AFTER: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,8 +75,8 @@ impl StuckDetector {
     }
 
     /// Checks the watches of the given controllers every second, and updates their metrics. If a
-    /// watch that the controllers need has been failing for [`STUCK_AFTER`], reports the
-    /// controllers as stuck and notifies `is_stuck`.
+    /// watch that the controllers need has been failing for [`STUCK_AFTER`], reports in the health
+    /// check that the controllers cannot use the API server, and notifies `is_stuck`.
     pub(crate) async fn monitor_watches(
         &self,
         controllers: &[Controller],

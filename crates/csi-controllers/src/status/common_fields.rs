@@ -8,8 +8,8 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
-/// How long an operation such as provisioning, or a step of a rolling update, may take without an
-/// error before `status` reports it as a problem.
+/// The longest normal duration of an operation such as provisioning, or of a step of a rolling
+/// update. After this time, `csi-identity status` reports a problem even if there is no error.
 pub(super) const NORMAL_WAIT_SECONDS: i64 = 60;
 
 /// Returns whether `time` is at most a minute before or after `now`. A time in the future counts
@@ -59,7 +59,7 @@ pub(super) struct PartialOwnerReference {
 
 /// A timestamp that is parsed as `None` if it is missing or out of range, such as 9999-12-31.
 ///
-/// Any client may have written the value, and a bad value must not make the object unreadable.
+/// Any client can write timestamps, and a bad value must not make the object unreadable.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LenientTime(pub(super) Option<Timestamp>);
 

@@ -23,9 +23,9 @@ const VOLUME_EVENT_REASONS: [&str; 4] =
 /// The values of `reason` in the Events that the kubelet emits only after it has mounted all
 /// volumes of a pod.
 const AFTER_MOUNT_EVENT_REASONS: [&str; 2] = ["FailedCreatePodSandBox", "Pulling"];
-/// How many times the driver must fail a mount before `status` reports the mount as stuck without
-/// waiting for a minute. The kubelet retries within a second, so one or two errors have not delayed
-/// the pod.
+/// The number of driver errors after which `csi-identity status` reports a mount as stuck
+/// immediately, instead of after a minute. The kubelet retries within a second, so one or two
+/// errors do not delay the pod noticeably.
 const MIN_REPEATED_ERRORS: u32 = 3;
 /// The part of the scheduler's message which says that a node lacks the driver. The scheduler
 /// reports this only for nodes that pass its other checks for the pod.
@@ -59,7 +59,7 @@ pub(super) enum PodStage {
     Mounting,
     /// The kubelet has mounted all volumes of the pod.
     Mounted,
-    /// The pod is being deleted, and its containers may still run.
+    /// The pod is being deleted, but its containers are not yet known to have terminated.
     Stopping,
     /// The pod is being deleted and its containers have terminated. The pod still exists only
     /// because its volumes are not unmounted yet.
@@ -73,7 +73,7 @@ struct StageWithTime {
     since: Option<Timestamp>,
 }
 
-/// An entry of a pod's `spec.volumes` that may belong to a CSI driver.
+/// An entry of a pod's `spec.volumes` of a kind that a CSI driver can provide.
 pub(super) enum PodVolumeSource {
     /// A PVC, as `namespace/name`.
     Pvc(String),
@@ -295,7 +295,8 @@ impl ConsumerPod {
         [&VOLUME_EVENT_REASONS[..], &AFTER_MOUNT_EVENT_REASONS].concat()
     }
 
-    /// Returns whether the pod has a node, but no event shows that the volume was attached there.
+    /// Returns whether the pod is scheduled and waits for its volumes, but none of its events shows
+    /// that `volume` was attached to the pod's node.
     pub(super) fn is_waiting_for_attachment(
         &self,
         volume: &DriverVolume,
@@ -341,11 +342,10 @@ impl ConsumerPod {
     }
 
     /// Returns an entry for the status report if the pod waits for a volume to be attached, mounted
-    /// or unmounted. `display_name` is the name that the user knows: the name of the PVC or of the
-    /// inline volume.
+    /// or unmounted. `display_name` is the name of the PVC or of the inline volume.
     ///
-    /// A pod does not say which volume it waits for, and a slow start has many causes. So only a
-    /// warning event about the volume counts. A call that hangs causes an event after two minutes,
+    /// A starting pod gets an entry only if it has a warning event about the volume, because a slow
+    /// start has many other causes. A driver call that hangs causes that event after two minutes,
     /// when the kubelet gives up.
     pub(super) fn volume_wait(
         &self,
@@ -426,9 +426,12 @@ impl ConsumerPod {
     }
 }
 
-/// Decides from the scheduler's message whether an unscheduled pod is reported as stuck after a
-/// minute, or never. Returns `None` if the message mentions neither a missing driver nor a node's
-/// volume limit.
+/// Decides from the scheduler's message when the status report shows an unscheduled pod as stuck.
+/// Returns `None` if the message mentions neither a missing driver nor a node's volume limit.
+///
+/// - If nodes lack the driver, the pod is stuck after a minute. It is never stuck if the message
+///   also reports a lack of CPU or memory.
+/// - If nodes have only reached their volume limit, the pod is never stuck.
 pub(super) fn judge_scheduler_message(message: &str, driver: &str) -> Option<StuckAfter> {
     if message.contains(&format!(" {driver} {DRIVER_NOT_INSTALLED_MESSAGE}")) {
         // The nodes that have the driver may only lack CPU or memory.

@@ -16,12 +16,12 @@ use super::common_fields::{LenientTime, NORMAL_WAIT_SECONDS, PartialObject, is_w
 use super::events::objects_with_recent_event;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata};
 
-/// The largest number of pods that are read with one request each. Listing the whole namespace is
-/// faster for more pods.
+/// The largest number of driver pods that are read with a separate request for each pod. For more
+/// pods, one list of the whole namespace is faster.
 const MAX_SINGLE_POD_REQUESTS: usize = 200;
 const CONCURRENT_REQUESTS: usize = 4;
-/// How many seconds a container's `startedAt` may be later than the real start of its process. The
-/// container runtime records that time when the process already runs.
+/// The largest expected delay in seconds from the real start of a container's process to the
+/// container's `startedAt`. The container runtime records that time when the process already runs.
 const START_TIME_TOLERANCE_SECONDS: i64 = 2;
 
 /// Whether the process that has published a driver's state on a CSINode still runs.
@@ -65,10 +65,11 @@ pub(super) struct PodQuery<'a> {
 
 /// The state of the driver pods in one namespace.
 struct NamespacePods {
-    /// The state of each driver pod that was searched for and exists, by the pod's name.
+    /// The state of each driver pod, by the pod's name. The map covers only the pods that a CSINode
+    /// annotation or a Lease names, and that still exist.
     pods: BTreeMap<String, DriverPodState>,
-    /// The names of the pods that the kubelet began to stop in the last minute. The set is filled
-    /// only if one of the driver pods that were searched for no longer exists.
+    /// The names of the pods that the kubelet began to stop in the last minute. They are read only
+    /// if a driver pod that a CSINode annotation or a Lease names no longer exists.
     recently_stopped: BTreeSet<String>,
     /// The name prefix and the node of each pod in the namespace that is at most a minute old.
     recently_created: BTreeSet<PodSlot>,
@@ -91,8 +92,8 @@ enum DriverPodState {
     Unparsable,
     /// The full Pod object was read, and these are the details that matter.
     Details {
-        /// The statuses of the containers that may have published the driver's state on the
-        /// CSINode.
+        /// The statuses of the pod's containers, limited to the containers that are likely to write
+        /// the driver's state to the CSINode annotation.
         containers: Vec<ContainerStatus>,
         created_at: Option<Timestamp>,
         change: Option<RecentPodChange>,
@@ -173,8 +174,9 @@ impl DriverPods {
         Ok(Self(by_namespace))
     }
 
-    /// Returns whether the process that has published a driver's state on a CSINode still runs.
-    /// `pod` is the pod of that process, and `published_at` is the time of the published state.
+    /// Returns whether the process that wrote a driver's state to a CSINode annotation still runs.
+    /// `pod` is the `namespace/name` of that process's pod, and `published_at` is the latest time
+    /// in the annotation.
     pub(super) fn publisher_state(
         &self,
         pod: Option<&str>,
@@ -208,10 +210,12 @@ impl DriverPods {
         }
     }
 
-    /// Returns whether a pod was started or replaced in the last minute.
+    /// Returns how a driver's pod has changed in the last minute: it was started or replaced.
+    /// Returns `None` if neither happened.
     ///
-    /// If the pod no longer exists, its replacement is searched for on `node`. `published_at` is
-    /// the time at which a pod with this name published the driver's state on the CSINode.
+    /// If the pod no longer exists, a new pod on `node` can count as its replacement.
+    /// `published_at` is the latest time in the driver's CSINode annotation. A pod that was created
+    /// after that time counts as the replacement of an earlier pod with the same name.
     pub(super) fn recent_change(
         &self,
         pod: &str,
@@ -249,13 +253,15 @@ impl PodSlot {
 }
 
 impl PartialDriverPod {
-    /// Converts the pod into a [`DriverPodState`], and keeps only the containers that may publish
-    /// the driver's state on the CSINode.
+    /// Converts a driver's pod into a [`DriverPodState`], and keeps only the containers that are
+    /// likely to write the driver's state to the CSINode annotation.
     ///
-    /// These are the containers with the flag `--publish-identity`. If no container has that flag,
-    /// the containers that register the driver with the kubelet are kept. If there are none either,
-    /// all containers are kept. A configuration file or the driver's code can turn publishing on
-    /// without the flag.
+    /// A configuration file or the driver's code can turn that feature on without a flag. So the
+    /// first of these groups that is not empty is kept:
+    ///
+    /// - the containers with the flag `--publish-identity`;
+    /// - the containers that register the driver with the kubelet;
+    /// - all containers.
     fn into_state(self, now: Timestamp) -> DriverPodState {
         let change = self.recent_change(now);
         let mut publishers = self.spec.containers_with_flag("--publish-identity");
@@ -312,8 +318,9 @@ impl ContainerStatus {
         self.state.running.as_ref()?.started_at.0
     }
 
-    /// Returns a message if the process that ran in this container at `published_at` has
-    /// terminated since. All compared times come from the clock of the same node.
+    /// Checks whether the process that ran in this container at the time `published_at` has
+    /// terminated since. Returns an explanation if it has, and otherwise `None`. All compared times
+    /// come from the clock of the same node.
     fn termination_reason(&self, published_at: Timestamp) -> Option<String> {
         let Self { name, state, last_state, .. } = self;
         let Some(running) = &state.running else {
@@ -411,8 +418,8 @@ async fn read_full_pods(
     requests.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await
 }
 
-/// Returns whether a pod's name ends with a random suffix that Kubernetes generated. A name without
-/// such a suffix may belong to a newer pod by now, as in a StatefulSet.
+/// Returns whether a pod's name ends with a random suffix that Kubernetes generated. Other names,
+/// as in a StatefulSet, are reused when a pod is replaced.
 fn has_random_suffix(name: &str) -> bool {
     let suffix = name.rsplit_once('-').map_or("", |(_, suffix)| suffix);
     // Kubernetes never uses these characters in a random suffix.

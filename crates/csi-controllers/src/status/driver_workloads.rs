@@ -25,7 +25,7 @@ const APPS_API: &str = "/apis/apps/v1";
 /// The reasons of the events that a DaemonSet gets when it has deleted or created a pod.
 const POD_CHANGE_EVENT_REASONS: [&str; 2] = ["SuccessfulDelete", "SuccessfulCreate"];
 
-/// A DaemonSet, Deployment or StatefulSet that may run a CSI driver.
+/// A DaemonSet, Deployment or StatefulSet that looks as if it runs a CSI driver.
 pub(super) struct DriverWorkload {
     pub(super) kind: &'static str,
     pub(super) metadata: PartialMetadata,
@@ -48,22 +48,22 @@ pub(super) struct PodCounts {
     pub(super) updated: u64,
 }
 
-/// The DaemonSets, Deployments and StatefulSets that may belong to a CSI driver. The cluster's
-/// other workloads are not kept.
+/// The DaemonSets, Deployments and StatefulSets that look as if they belong to a CSI driver. The
+/// cluster's other workloads are not kept.
 pub(super) struct CandidateWorkloads {
     /// The DaemonSets that mount a plugin directory of the kubelet.
     node_plugins: Vec<DriverWorkload>,
-    /// The Deployments and StatefulSets that run CSI controllers, by namespace. A namespace is read
-    /// when a driver first needs it.
+    /// The Deployments and StatefulSets that run CSI controllers, by namespace. A namespace is
+    /// added when it is first searched for the controllers of a driver.
     controllers: BTreeMap<String, Vec<DriverWorkload>>,
 }
 
 /// The DaemonSets, Deployments and StatefulSets that belong to one driver.
 pub(super) struct DriverInstallation<'a> {
     pub(super) workloads: Vec<&'a DriverWorkload>,
-    /// Whether these workloads are in a namespace where the driver is known to be installed. Only
-    /// an administrator can create workloads there, whereas any user could imitate the driver
-    /// elsewhere.
+    /// Whether the driver's DaemonSets, Deployments and StatefulSets were found in a namespace
+    /// where the driver is known to be installed. Only an administrator can create workloads there,
+    /// whereas any user could imitate the driver in another namespace.
     is_trusted: bool,
 }
 
@@ -183,12 +183,12 @@ impl DriverInstallation<'_> {
         Ok(None)
     }
 
-    /// Returns the `csi-identity` container image that the driver's pods run, if any. Only a
-    /// workload whose pods are all ready is considered.
+    /// Returns the `csi-identity` container image if a workload of the driver runs that image and
+    /// all its pods are ready.
     ///
-    /// `csi-identity status` suggests this image for a privileged debug pod. For safety, the result
-    /// is therefore `None` unless the driver's namespace is known, because any user could have
-    /// created the workload otherwise.
+    /// `csi-identity status` suggests this image for a privileged debug pod, and any user could
+    /// imitate the driver's workloads. So the result is `None` unless the workload is in a
+    /// namespace where the driver is known to be installed.
     pub(super) fn csi_identity_image(&self) -> Option<String> {
         if !self.is_trusted {
             return None;
@@ -259,11 +259,13 @@ pub(super) async fn node_plugin_namespaces(
     Ok(namespaces)
 }
 
-/// Returns the node plugin DaemonSets that belong to `driver`.
+/// Returns the node plugin DaemonSets that belong to `driver`: the DaemonSets whose pod template
+/// contains the driver's name.
 ///
-/// These are the DaemonSets whose pod template contains the driver's name. If there are none, a
-/// DaemonSet that names no driver counts if it has the same Helm release as the CSIDriver. Without
-/// Helm, that DaemonSet counts if `driver` is the only driver without a DaemonSet.
+/// If there are none, the DaemonSets that contain no driver's name are considered:
+///
+/// - If Helm has created the CSIDriver, the DaemonSets of the same Helm release are returned.
+/// - Otherwise, they are returned if `driver` is the only driver that no DaemonSet names.
 fn node_plugins_of<'a>(
     node_plugins: &'a [DriverWorkload],
     driver: &str,

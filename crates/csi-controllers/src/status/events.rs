@@ -34,8 +34,8 @@ pub(super) struct AggregatedEvent {
     /// The name of the volume that the events are about. The name is removed from `message`, so
     /// that the same error has the same message for all volumes.
     pub(super) volume: Option<String>,
-    /// The message that says most about the cause, among the merged events. If several messages say
-    /// equally much, this is the latest.
+    /// The most informative message of the Events that were merged into this summary. If several
+    /// messages are equally informative, this is the latest.
     pub(super) message: String,
     /// The cause of the failure, from the Event annotation `csi-identity/cause`. Only the warnings
     /// of our controllers have that annotation, and older releases do not write it.
@@ -47,7 +47,8 @@ pub(super) struct AggregatedEvent {
     pub(super) first_time: Option<Timestamp>,
     /// The time of the latest Event that was merged into this summary.
     pub(super) last_time: Option<Timestamp>,
-    /// The time at which the event with the text in `message` last occurred.
+    /// The time of the latest Event that had the text which this summary keeps in its field
+    /// `message`.
     pub(super) message_time: Option<Timestamp>,
 }
 
@@ -70,10 +71,10 @@ impl AggregatedEvent {
     /// Returns a sort key for the events of an object. The greatest key belongs to the event that
     /// best explains why an operation has not finished.
     ///
-    /// The key compares the [`EventRank`] first, then the time, and then prefers a warning. The
-    /// start of a call and the error ABORTED have the same rank. So a call that started after an
-    /// ABORTED wins, because it still runs. Within one second, ABORTED wins, because it is the
-    /// result of that call.
+    /// The key compares the [`EventRank`] first, and then the time. If both are equal, a warning
+    /// wins. This matters for "a driver call has started" and "the call has returned ABORTED",
+    /// which have the same rank: the later event describes the current state, and within one
+    /// second, the error is assumed to be the later event.
     pub(super) fn relevance(&self) -> (EventRank, Option<Timestamp>, bool) {
         let is_aborted =
             ["code = Aborted", "ABORTED"].iter().any(|code| self.message.contains(code));
@@ -193,8 +194,9 @@ impl EventsByUid {
     }
 }
 
-/// Returns the pods, as `namespace/name`, that failed in the last ten minutes to mount a volume
-/// that may be a CSI volume.
+/// Returns the pods, as `namespace/name`, that failed to mount a volume in the last ten minutes.
+/// Failures for service account tokens, Secrets and ConfigMaps are ignored, because these volumes
+/// need no CSI driver.
 pub(super) async fn pods_with_mount_failures(
     reader: &ClusterReader,
 ) -> Result<BTreeSet<String>, ReadError> {

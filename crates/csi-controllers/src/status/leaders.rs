@@ -26,7 +26,8 @@ const NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
 /// The annotation of a Lease that names a replica which has a ready driver and waits for the Lease.
 const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
 
-/// The namespace whose Leases count for every driver, because only administrators can write there.
+/// The namespace in which a Lease is accepted as the real Lease of any driver's controller, because
+/// only administrators can create Leases there.
 const SYSTEM_NAMESPACE: &str = "kube-system";
 
 /// The state of one controller's leader election, according to the controller's Lease.
@@ -43,8 +44,8 @@ pub struct Leader {
     /// Whether the holder reports that its driver is not ready. A holder reports this only if it
     /// runs with `--gate-on-readiness`.
     pub not_ready: bool,
-    /// Whether the controller has no leader, and no replica is about to take over. A normal change
-    /// of the leader may take a minute, and does not count.
+    /// Whether the controller has no leader, and no replica is about to take over. This is `false`
+    /// during a normal change of the leader, which can take a minute.
     pub abandoned: bool,
     /// Whether the leader's driver is not ready only because of a rolling update, which is not a
     /// problem. This is assumed if the leader's pod started or stopped in the last minute.
@@ -88,9 +89,9 @@ impl ClusterLeases {
 
     /// Returns a [`Leader`] for each controller of `driver` that has a Lease.
     ///
-    /// Any user can create a Lease with the right name, so a Lease counts only in the driver's
-    /// namespaces. These are the given `namespaces`, and the namespaces of the node plugins on
-    /// `node`, which is a node on which the driver runs.
+    /// Any user can create a Lease with the right name, so the Leases in the driver's own
+    /// namespaces are preferred. These are the given `namespaces`, and the namespaces of the CSI
+    /// node plugin pods on `node`, which is any node on which the driver runs.
     pub(super) async fn find_leaders(
         &self,
         reader: &ClusterReader,
@@ -128,9 +129,10 @@ impl ClusterLeases {
         self.leases.iter().filter(|lease| lease.metadata.name == name).collect()
     }
 
-    /// Returns the Lease that a driver's controller uses. Several namespaces can have a Lease with
-    /// that name, so a Lease in the driver's `namespaces` or in `kube-system` is preferred. The
-    /// report gets a note for each Lease that is ignored because of its namespace.
+    /// Returns the Lease that a driver's controller uses. If several namespaces have a Lease with
+    /// the controller's Lease name, a Lease in the driver's `namespaces` or in `kube-system` is
+    /// preferred. The status report gets a note for each Lease that is ignored because of its
+    /// namespace.
     fn choose_lease(
         &self,
         reader: &ClusterReader,

@@ -9,9 +9,9 @@ use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// The annotation of a Node in which the kubelet stores each driver's node ID, as a JSON map.
 const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
-/// The largest number of zones that a cluster is assumed to have. If a label has a different value
-/// on each node, and more values than this, it cannot be a zone label, and so identifies single
-/// nodes.
+/// The largest number of zones that a cluster is assumed to have. This distinguishes zone labels
+/// from labels that identify a single node: a label that differs on every node, and has more values
+/// than this number, is not a zone label.
 const MAX_ZONES: usize = 6;
 
 /// The health and the labels of the cluster's Nodes. The default value stands for a cluster whose
@@ -39,10 +39,11 @@ struct NodeLabelUsage {
 
 /// The reason why no ready node satisfies the node affinity of a PV.
 pub(super) struct UnmetNodeAffinity {
-    /// `Missing` if no matching node exists, or `NotReady` if the matching nodes are not ready.
+    /// The state of the nodes that match a PV's node affinity: `Missing` if no node matches, or
+    /// `NotReady` if none of the matching nodes is ready.
     pub(super) health: NodeHealth,
     /// Whether the PV needs one particular node. Otherwise the PV needs any node of a zone, a rack
-    /// or a similar group, where an autoscaler may add a node.
+    /// or a similar group, to which an autoscaler can add a node.
     pub(super) needs_specific_node: bool,
     /// The explanation for the user of why no ready node satisfies the PV's node affinity.
     pub(super) reason: String,
@@ -110,9 +111,9 @@ impl NodeTopology {
         self.nodes.get(node).copied().unwrap_or(fallback)
     }
 
-    /// Returns why no ready node satisfies a PV's node affinity, or `None` if a ready node may
-    /// satisfy it. If several terms are all unmet, the result describes the term that is most
-    /// likely to be met later.
+    /// Returns why no ready node satisfies a PV's node affinity. Returns `None` if a ready node
+    /// satisfies it, or if that cannot be ruled out. If the affinity has several terms, the result
+    /// describes the term that is most likely to be met later.
     pub(super) fn unmet_affinity(&self, affinity: &PvNodeAffinity) -> Option<UnmetNodeAffinity> {
         let mut unmet_terms = Vec::new();
         for term in &affinity.required.node_selector_terms {
@@ -144,8 +145,8 @@ impl NodeTopology {
         }
     }
 
-    /// Returns why no ready node satisfies a term of a node affinity, or `None` if a ready node may
-    /// satisfy the term. A node has to meet all requirements of the term.
+    /// Returns why no ready node satisfies one term of a node affinity. Returns `None` if each
+    /// requirement of the term is met by some ready node, or cannot be checked.
     fn unmet_term(&self, term: &NodeSelectorTerm) -> Option<UnmetNodeAffinity> {
         term.match_expressions
             .iter()
@@ -153,8 +154,9 @@ impl NodeTopology {
             .max_by_key(|unmet| unmet.needs_specific_node)
     }
 
-    /// Returns why no ready node has the label that a requirement needs, or `None` if a ready node
-    /// may have the label. Only requirements with the operator `In` are checked.
+    /// Returns why no ready node meets one requirement of a node affinity, or `None` if a ready
+    /// node meets it. Also returns `None` if the requirement cannot be checked, because its
+    /// operator is not `In` or the Nodes could not be listed.
     fn unmet_requirement(
         &self,
         requirement: &NodeSelectorRequirement,

@@ -30,7 +30,7 @@ pub struct Node {
     /// The reason why the state is not [`NodeState::Ready`]. It is empty for a ready driver.
     pub reason: String,
     /// Whether the driver on this node is not ready only because of a rolling update, which is not
-    /// a problem. Each step of the update may take a minute.
+    /// a problem. This is assumed for at most a minute for each step of the update.
     pub updating: bool,
     /// The version, capabilities and readiness that the driver has published on the CSINode. It is
     /// `None` if the driver has published nothing, or if the data is known to be out of date.
@@ -51,8 +51,9 @@ pub enum NodeState {
     Stale,
     /// The Node is not ready, or was deleted.
     NodeDown,
-    /// The driver does not publish its state on the CSINode (`--publish-identity`), or nothing
-    /// confirms that the driver still runs.
+    /// It is not known whether the driver is ready on this node. For example, the driver runs
+    /// without `--publish-identity`, which writes its state to the CSINode, or its pod cannot be
+    /// read to check that it still runs.
     Unknown,
     /// The driver is registered and ready, and both its container and its node are running.
     Ready,
@@ -224,10 +225,11 @@ impl CsiNodeEntry {
         Some(PodQuery { pod, needs_details: best_case.state != NodeState::Ready })
     }
 
-    /// Returns whether a rolling update explains why the driver is not ready or not registered.
+    /// Returns whether a rolling update explains why the driver on a node is not ready or not
+    /// registered. `change` says whether the driver's pod has just started or is being replaced.
     ///
-    /// A pod that is being replaced may show any state. A pod that has just started may be slow,
-    /// but an error that it reports is a real problem.
+    /// A replacement of the pod explains these states in any case. A recent start explains them
+    /// only if the driver reports no error.
     fn is_updating(&self, state: NodeState, change: Option<RecentPodChange>) -> bool {
         use NodeState::*;
         match (change, state) {
@@ -265,11 +267,12 @@ impl CsiNodeEntry {
         }
     }
 
-    /// Derives a driver's state on a node that is not down, from the `identity` that the driver has
-    /// published on the CSINode.
+    /// Derives a driver's state on a node that is not down. `identity` is the state that the driver
+    /// has written to its CSINode annotation.
     ///
-    /// If the driver has published a problem, that problem is reported. If it has published that it
-    /// is ready, the Node and the pod must confirm that the driver still runs.
+    /// A killed driver cannot update that annotation. So the result is `Ready` only if the
+    /// annotation says so, the Node is ready (`health`), and the process that wrote the annotation
+    /// still runs in a ready container (`publisher`).
     fn judge_identity(
         &self,
         identity: &Identity,

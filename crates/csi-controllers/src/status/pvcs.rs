@@ -119,7 +119,7 @@ impl PartialPvc {
     }
 
     /// Returns the name and the driver of the PVC's PV, from the PVC and its StorageClass alone.
-    /// This is the fallback for users who may not list PVs.
+    /// This is the fallback if RBAC forbids listing PVs.
     pub(super) fn presumed_volume(&self, classes: &StorageClassesByName) -> Option<DriverVolume> {
         if self.spec.volume_name.is_empty() {
             return None;
@@ -340,11 +340,11 @@ impl PartialPvc {
         self.annotation(STORAGE_CLASS_ANNOTATION).or(self.spec.storage_class_name.as_deref())
     }
 
-    /// Estimates from `managedFields` when certain fields of the PVC were last written.
-    /// `has_fields` returns whether an entry of `managedFields` contains the fields of interest.
+    /// Estimates when certain fields of the PVC, such as the requested size, were last written. The
+    /// result is the latest time of the entries in `managedFields` for which `has_fields` is true.
     ///
-    /// The estimate can be too late, because each entry has only the time of its client's last
-    /// change to any field.
+    /// The estimate can be later than the real write, because each entry has only the time of its
+    /// client's last change to any field.
     fn write_time(&self, has_fields: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
         self.metadata
             .managed_fields

@@ -49,8 +49,8 @@ const TABLE_WITH_METADATA_FORMAT: ResponseFormat =
 /// The largest number of unparsable objects that the status report lists by name for one resource.
 const MAX_UNPARSABLE_NAMES: usize = 10;
 
-/// The error that [`read`](super::read) returns if the API server is unreachable, returns an error,
-/// or forbids all lists.
+/// The error that [`read`](super::read) returns if the API server is unreachable or returns an
+/// error, or if RBAC forbids all `list` requests.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ReadError(String);
@@ -327,8 +327,8 @@ impl ClusterReader {
             && !self.unparsable_objects.lock().contains_key(plural)
     }
 
-    /// Returns whether an object may exist although no list has returned it, because a list of its
-    /// resource was refused or the object could not be parsed.
+    /// Returns whether a Kubernetes object possibly exists although no list has returned it. That
+    /// is the case if its resource could not be listed, or if the object could not be parsed.
     pub(super) fn may_have_missed(&self, plural: &str, full_name: &str) -> bool {
         self.unlisted_resources.lock().contains(plural) || self.is_unparsable(plural, full_name)
     }

@@ -17,8 +17,9 @@ use super::waiting::{ObservedWait, Operation, StuckAfter};
 /// field selector. If more are needed, one list of all running pods is faster.
 const MAX_FILTERED_REQUESTS: usize = 100;
 const RUNNING_SELECTOR: &str = "status.phase=Running";
-/// How long the kubelet may take to finish the expansion of a mounted volume. The kubelet notices
-/// the larger volume at the pod's next sync, within 90 s, and its call may then take two minutes.
+/// The longest time that the kubelet normally needs to finish the expansion of a mounted volume.
+/// The kubelet notices the larger volume within 90 s, and its NodeExpandVolume call can then take
+/// two minutes.
 const NODE_EXPANSION_SECONDS: i64 = 300;
 
 /// The namespace and the field selector of one request for running pods.
@@ -138,8 +139,8 @@ pub(super) async fn add_pods_to_pvc_changes(
     for_each_running_pod(reader, filters, add_pod).await
 }
 
-/// Returns whether an entry of the status report is an expansion or modification that takes too
-/// long. The report then names a running pod that uses the PVC.
+/// Returns whether an entry of the status report should name a running pod that uses its PVC. That
+/// is the case if the PVC's expansion or modification takes too long.
 fn needs_running_pod(wait: &ObservedWait, now: Timestamp) -> bool {
     if !matches!(wait.waiting.operation, Operation::Expand | Operation::Modify) {
         return false;
@@ -157,7 +158,7 @@ fn is_kubelet_overdue(since: Option<Timestamp>, now: Timestamp) -> bool {
 
 /// Calls `handle` for each running pod with volumes that matches one of the filters.
 ///
-/// `handle` may get a pod twice. If there are more than [`MAX_FILTERED_REQUESTS`] filters, they are
+/// `handle` can get a pod twice. If there are more than [`MAX_FILTERED_REQUESTS`] filters, they are
 /// ignored, and `handle` gets all running pods with volumes.
 async fn for_each_running_pod(
     reader: &ClusterReader,

@@ -23,7 +23,8 @@ pub(super) struct SnapshotApi {
     snapshots_plural: &'static str,
     contents_plural: &'static str,
     classes_plural: &'static str,
-    /// The advice for the user if the snapshot-controller has not processed a snapshot.
+    /// The advice that the status report shows if the snapshot-controller has not processed a
+    /// snapshot.
     advice: &'static str,
 }
 
@@ -181,8 +182,8 @@ impl PartialSnapshot {
     }
 }
 
-/// Removes and returns the snapshot that a VolumeSnapshotContent refers to. A snapshot with the
-/// right name but another UID stays in the map.
+/// Removes from `snapshots` the VolumeSnapshot that `content` refers to, and returns it. A
+/// VolumeSnapshot with the right name but another UID stays in the map.
 fn take_snapshot_of(
     content: &PartialSnapshotContent,
     snapshots: &mut BTreeMap<String, PartialSnapshot>,

@@ -153,8 +153,8 @@ impl PartialPv {
     }
 
     /// Returns an entry for the status report if no ready node matches the node affinity of a bound
-    /// PV. A PV that no pod needs is reported only if it is tied to one node, and that node was
-    /// deleted.
+    /// PV. `pod` is a pod that waits for the PV. Without a waiting pod, the PV is reported only if
+    /// it needs one particular node, and that node was deleted.
     fn node_wait(
         &self,
         volume: DriverVolume,

@@ -64,8 +64,8 @@ struct PvcScan<'a> {
     /// The PV name and driver of each existing PVC that a non-running pod uses, as read from the
     /// PVC. The value is `None` if the PVC is unbound or its driver is unknown.
     volumes: ByPvc<'a, Option<DriverVolume>>,
-    /// Maps the source PVC of a VolumeSnapshot to that PVC's driver, if known. The map covers only
-    /// the snapshots whose own driver is unknown.
+    /// The drivers of the PVCs that are the source of a VolumeSnapshot with an unknown driver, by
+    /// the PVC's name. The value is `None` if the PVC's driver is unknown too.
     source_pvc_drivers: BTreeMap<String, Option<String>>,
     /// Maps the name of a VolumeSnapshot to the driver of an unbound PVC that restores it.
     restoring_drivers: BTreeMap<String, String>,
@@ -93,8 +93,9 @@ struct PvScan<'a> {
 #[derive(Default)]
 struct AttachmentScan {
     waits: ListedWaits,
-    /// The PVs that are attached and are not being detached, each with its node. The set is filled
-    /// only if a non-running pod uses a PVC.
+    /// The PVs that are attached and are not being detached, each with its node. They are needed
+    /// only to explain why pods do not start, so the set stays empty if no non-running pod uses a
+    /// PVC.
     attached_pvs: BTreeSet<PvOnNode>,
 }
 
@@ -221,7 +222,7 @@ impl<'a> PvcScan<'a> {
     /// Lists the PVCs, and collects their unfinished operations for the status report. Also
     /// remembers the drivers of the PVCs that non-running pods or unready snapshots use.
     ///
-    /// An operation whose driver is unknown is kept too, because a PV may still reveal the driver.
+    /// An operation whose driver is unknown is kept too, because a PV can still reveal the driver.
     async fn read(
         reader: &ClusterReader,
         classes: &StorageClassesByName,
@@ -339,9 +340,9 @@ async fn list_waits<T: DeserializeOwned>(
     Ok(was_listed.then_some(waits))
 }
 
-/// Chooses for each PVC the one pod that the status report names. An unscheduled pod is preferred,
-/// then a pod that is mounting its volumes, and then a pod with mounted volumes. A deleted pod
-/// comes last, and counts only after its containers have terminated.
+/// Chooses for each PVC which of its pods the status report names. The order of preference is: an
+/// unscheduled pod, a pod that is mounting its volumes, a pod with mounted volumes, and a deleted
+/// pod whose containers have terminated. A deleted pod that still runs is never chosen.
 fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
     let progress = |pod: &ConsumerPod| match pod.stage {
         PodStage::Unscheduled(_) => 0,
@@ -361,9 +362,9 @@ fn choose_pod_for_each_pvc(pods: &[ConsumerPod]) -> ByPvc<'_, &ConsumerPod> {
     pod_by_pvc
 }
 
-/// Moves the status report's entries out of `snapshots` and `group_snapshots`, and returns the
-/// entries whose driver `is_wanted` accepts. A snapshot without a known driver gets the driver of
-/// its source PVC, or of a PVC that restores it.
+/// Takes the status report's entries for unfinished snapshot operations out of `snapshots` and
+/// `group_snapshots`, and returns the entries whose driver `is_wanted` accepts. A snapshot without
+/// a known driver gets the driver of its source PVC, or of a PVC that restores it.
 fn take_snapshot_waits(
     reader: &ClusterReader,
     snapshots: &mut UnreadySnapshots,
@@ -554,8 +555,8 @@ fn add_pod_to_blocking_attachments(attachments: &mut [&mut Waiting], pod: &Consu
 /// Removes the status report's entries for unbound PVCs that wait for the scheduler, but that no
 /// pod uses. It is normal for these PVCs to stay unbound.
 ///
-/// RBAC may forbid listing pods. So an entry also stays if the PVC's event `WaitForPodScheduled`
-/// shows that a pod exists. The entry then shows that event's message.
+/// A PVC with the event `WaitForPodScheduled` counts as used even if no pod was found, because RBAC
+/// can forbid listing pods. Its entry then shows that event's message.
 fn remove_waits_of_unused_pvcs(pvc_waits: &mut Vec<ObservedWait>, events: &EventsByUid) {
     pvc_waits.retain_mut(|wait| {
         if wait.waiting.operation != Operation::Schedule || wait.waiting.pod.is_some() {
@@ -594,8 +595,8 @@ fn add_scheduling_waits(pvc_waits: &mut Vec<ObservedWait>, volume_uses: &[Volume
     }
 }
 
-/// Gives an entry of the status report the reason "the Node was deleted" or "the Node is not
-/// ready", if that is true and the entry has no other reason.
+/// Adds the explanation "the Node was deleted" or "the Node is not ready" to an entry of the status
+/// report, if the entry's node has that problem and the entry has no other explanation.
 fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWait {
     let is_unexplained =
         wait.stuck_after == StuckAfter::OneMinute && wait.waiting.reason.is_empty();
@@ -613,12 +614,14 @@ fn with_node_problem(wait: ObservedWait, topology: &NodeTopology) -> ObservedWai
     }
 }
 
-/// Decides whether a PVC that restores a VolumeSnapshot is stuck, and updates the PVC's entry in
-/// the status report.
+/// Decides whether the status report shows a PVC that restores a VolumeSnapshot as stuck, and
+/// returns the PVC's updated entry.
 ///
-/// The restore is not stuck while the VolumeSnapshot is not ready. It is stuck if the snapshot CRD
-/// is missing. It is also stuck if the VolumeSnapshot is now ready or deleted, but the provisioner
-/// has stopped retrying.
+/// A restore that waits for an unready VolumeSnapshot is normally not stuck. It is stuck in two
+/// cases:
+///
+/// - The VolumeSnapshot CRD is not installed.
+/// - The VolumeSnapshot has become ready or was deleted, but the provisioner has stopped retrying.
 fn judge_restore(
     wait: ObservedWait,
     snapshot: &str,

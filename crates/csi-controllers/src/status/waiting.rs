@@ -21,8 +21,9 @@ use crate::api::event_cause::FailureCause;
 /// it.
 const TRANSIENT_CODES: [&str; 4] =
     ["code = DeadlineExceeded", "DEADLINE_EXCEEDED", "code = Aborted", "ABORTED"];
-/// The gRPC code for "the volume is still in use", which is transient only for a deletion. The PVC
-/// of a force-deleted pod can be deleted before the volume is unmounted.
+/// The two spellings in error messages of the gRPC code FAILED_PRECONDITION, which DeleteVolume
+/// returns for a volume that is still in use. For a deletion, this error is transient, because the
+/// PVC of a force-deleted pod can be deleted before the volume is unmounted.
 const TRANSIENT_DELETION_CODES: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
 /// The parts of error messages that mark an error as transient. They are used for errors without a
 /// [`FailureCause`], which come from Kubernetes, from the upstream sidecars and from older releases
@@ -57,9 +58,9 @@ pub struct Waiting {
     /// The explanation of why the operation has not finished: the most informative error, or else
     /// the message of the latest event. It is empty if neither exists.
     pub reason: String,
-    /// Whether the unfinished operation is reported as a problem. That is usually the case if the
-    /// object has an error, or has waited for the driver for more than a minute. [`Operation`] has
-    /// the exact rules.
+    /// Whether the status report shows this waiting object as a problem. That is usually the case
+    /// if the object has an error, or has waited for the driver for more than a minute.
+    /// [`Operation`] has the exact rules.
     pub stuck: bool,
 }
 
@@ -83,16 +84,18 @@ pub enum Operation {
     /// The last step of an expansion can need the kubelet. That step is reported as stuck only if
     /// it has an error, or if it is still unfinished after five minutes with a running pod.
     Expand,
-    /// A volume waits for ControllerPublishVolume. The wait starts when the VolumeAttachment is
-    /// created.
+    /// A volume waits to be attached to a node. The wait starts when the VolumeAttachment is
+    /// created, except in these situations:
     ///
-    /// A VolumeAttachment that is marked as attached but has an `attachError` is stuck at once,
-    /// because the storage backend no longer has the volume attached.
+    /// - The storage backend has lost the attachment, so the VolumeAttachment is marked as attached
+    ///   but has an `attachError`. This is reported as stuck at once.
+    /// - Only a pod's events show that attaching fails. The wait starts at the first event
+    ///   `FailedAttachVolume`.
+    /// - The volume is still attached to another node. The wait starts when the pod that needs the
+    ///   volume is scheduled.
     ///
-    /// In [`Driver::mounts`](super::Driver::mounts), this operation has two other meanings. Either
-    /// the volume is still attached to another node, and the wait starts when the pod is scheduled.
-    /// Or only the pod's events show a failed attachment, and the wait starts at the first event
-    /// `FailedAttachVolume`. The wait is never stuck while a pod on the other node uses the volume.
+    /// In the last two situations, the wait is listed in [`Driver::mounts`](super::Driver::mounts),
+    /// and is never stuck while a pod on another node uses the volume.
     ///
     /// A failing NodeUnstageVolume on the other node causes no event, and shows only as this wait.
     /// A healthy move to another node can be reported as stuck for a few seconds. This happens if
@@ -102,12 +105,14 @@ pub enum Operation {
     /// A volume waits for ControllerUnpublishVolume. The wait starts when the VolumeAttachment is
     /// deleted.
     Detach,
-    /// A PVC waits until its pod gets a node. The wait starts when the scheduler first refuses the
-    /// pod.
+    /// A PVC waits until its pod is scheduled to a node. The wait starts when the scheduler first
+    /// refuses the pod.
     ///
-    /// The wait is stuck after a minute only in three cases: the scheduler reports too little
-    /// storage, the scheduler reports only a missing driver, or Kubernetes will never pass the PVC
-    /// to the provisioner, as for a pod with a `nodeName`.
+    /// The wait is reported as stuck after a minute, but only in these cases:
+    ///
+    /// - The scheduler reports too little storage capacity.
+    /// - The scheduler reports that nodes lack the driver, and no lack of CPU or memory.
+    /// - Kubernetes does not pass the PVC to the provisioner, as for a pod with a `nodeName`.
     Schedule,
     /// A PVC waits for a volume populator. The wait is never stuck, because the populator is not
     /// part of the driver.
@@ -115,13 +120,16 @@ pub enum Operation {
     /// A PVC waits for its volume to get new attributes. The wait starts when the PVC's
     /// VolumeAttributesClass is changed.
     Modify,
-    /// A pod waits for NodeStageVolume or NodePublishVolume. The wait starts at the first event
-    /// `FailedMount` or `FailedMapVolume`. It also covers inline volumes, and mounts after a
-    /// reboot.
+    /// A pod waits for a volume to be mounted (NodeStageVolume or NodePublishVolume). This includes
+    /// inline volumes, and mounts after a reboot. The wait starts at the first event `FailedMount`
+    /// or `FailedMapVolume`.
     ///
-    /// The wait is stuck after a minute, or as soon as the driver has returned three errors. If the
-    /// errors of this volume have stopped, while errors of the pod's other volumes continued for
-    /// five more minutes, the volume is assumed to be mounted, and the wait is not stuck.
+    /// The wait is reported as stuck after a minute, or as soon as the driver has returned three
+    /// errors.
+    ///
+    /// A successful mount causes no event. So a volume is assumed to be mounted, and is not stuck,
+    /// if its errors ended more than five minutes before the latest error of the pod's other
+    /// volumes.
     Mount,
     /// A deleted pod whose containers have terminated waits for NodeUnpublishVolume. The wait
     /// starts at the end of the pod's grace period.
@@ -132,21 +140,24 @@ pub enum Operation {
     /// A PV waits for DeleteVolume, or for the driver's controllers to remove a finalizer. The wait
     /// starts when the PV is released or deleted.
     ///
-    /// A deleted PVC also has this wait while it is the source of unfinished clones.
+    /// This variant is also used for a deleted PVC that still exists because it is being cloned.
     Delete,
-    /// A PV waits for a node that its `nodeAffinity` requires, and that is deleted or not ready.
+    /// A PV cannot be used, because the nodes that its `nodeAffinity` requires are deleted or not
+    /// ready.
     ///
-    /// The wait is stuck at once if a pod waits and the PV needs one particular node. It is never
-    /// stuck if the PV needs an area such as a zone, because an autoscaler can add a node there.
+    /// If the PV needs one particular node and a pod waits for the PV, this is reported as stuck at
+    /// once. If the PV needs any node of an area such as a zone, it is never stuck, because an
+    /// autoscaler can add a node there.
     ///
-    /// A PV counts as needing one particular node if its affinity uses `kubernetes.io/hostname`, or
-    /// another label that has a different value on each node. To rule out a zone label, that other
-    /// label must be on more than six nodes, or must have a node's name, host name or CSI node ID
-    /// as a value.
+    /// A PV needs one particular node if its affinity uses `kubernetes.io/hostname`, or another
+    /// label that differs on every node.
+    ///
+    /// To rule out a zone label, that other label must be on more than six nodes, or must have a
+    /// node's name, host name or CSI node ID as a value.
     Node,
     /// A snapshot or group snapshot waits to become ready to use. The wait starts when its
-    /// VolumeSnapshotContent is created. After the storage has taken the snapshot, the wait is
-    /// stuck only if it has an error.
+    /// VolumeSnapshotContent is created. Once the storage backend has taken the snapshot, the
+    /// remaining wait, for example for an upload, is reported as stuck only if it has an error.
     ///
     /// The wait is also stuck if the snapshot-controller has not processed the VolumeSnapshot or
     /// VolumeGroupSnapshot for a minute. The reason then mentions any CRD that is missing.
@@ -173,8 +184,8 @@ pub enum Operation {
 pub(super) struct ObservedWait {
     /// The name of the driver that the object waits for. It is empty while the driver is unknown.
     pub(super) driver: String,
-    /// The UID of the object whose events can explain why the operation has not finished. It is
-    /// empty if no events apply.
+    /// The UID of the object, such as a PVC, whose Kubernetes events can explain this entry of the
+    /// status report. It is empty if no events apply.
     pub(super) object_uid: String,
     pub(super) stuck_after: StuckAfter,
     /// The description of the waiting object that the status report shows. Its field `stuck` is set
@@ -232,25 +243,29 @@ impl ObservedWait {
         self
     }
 
-    /// Sets the explanation that the status report shows for the unfinished operation, and when the
-    /// operation counts as stuck.
+    /// Sets the explanation that this entry of the status report shows, and the rule for when the
+    /// entry is reported as stuck.
     pub(super) fn with_reason(mut self, stuck_after: StuckAfter, reason: &str) -> Self {
         self.stuck_after = stuck_after;
         reason.clone_into(&mut self.waiting.reason);
         self
     }
 
-    /// Sets an error message as the explanation of the unfinished operation. Unless the text shows
-    /// that the error is transient, the operation counts as stuck immediately. Changes nothing if
-    /// `error` is `None`.
+    /// Sets `error` as the explanation that this entry of the status report shows. The entry is
+    /// then reported as stuck immediately, unless the text shows that the error is transient.
+    /// Changes nothing if `error` is `None`.
     pub(super) fn with_error(self, error: Option<&str>) -> Self {
         let Some(error) = error else { return self };
         self.with_cause(guess_cause(error), error)
     }
 
-    /// Sets an error message as the explanation of the unfinished operation. The operation counts
-    /// as stuck immediately, unless `cause` or the gRPC code in the message shows that the error is
-    /// transient.
+    /// Sets `error` as the explanation that this entry of the status report shows, and uses `cause`
+    /// to decide when the entry is reported as stuck. `cause` itself is not stored.
+    ///
+    /// - If a snapshot to restore is not ready, the entry is never stuck.
+    /// - If a needed object is missing, or `error` has a transient gRPC code, the entry keeps its
+    ///   current rule, which is usually "stuck after a minute".
+    /// - After any other error, the entry is stuck immediately.
     fn with_cause(self, cause: FailureCause, error: &str) -> Self {
         let has_any_code = |codes: &[&str]| codes.iter().any(|code| error.contains(code));
         let is_deletion = self.waiting.operation == Operation::Delete;
@@ -266,10 +281,10 @@ impl ObservedWait {
         self.with_reason(stuck_after, error)
     }
 
-    /// Uses the events of the waiting object to fill in why its operation has not finished, and
-    /// since when.
+    /// Completes this entry of the status report from the Kubernetes events of its object: fills in
+    /// why the object still waits, and since when.
     ///
-    /// An error in the object itself takes precedence over the events.
+    /// An error in the object's own status takes precedence over the events.
     pub(super) fn with_events(mut self, events: &[AggregatedEvent]) -> Self {
         use Operation::*;
         let Waiting { operation, since, .. } = self.waiting;
@@ -383,8 +398,8 @@ mod tests {
     }
 
     /// Simulates an operation that began at the second `since` and has these events. Returns the
-    /// first second, from second 100 on, at which the operation is reported as stuck, and the
-    /// explanation that the report shows.
+    /// first second at which the status report shows the operation as stuck, and the explanation
+    /// that it shows. The search for that second starts at 100.
     fn stuck_second_and_reason(
         operation: Operation,
         since: Option<i64>,

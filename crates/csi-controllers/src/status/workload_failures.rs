@@ -244,9 +244,10 @@ impl PartialWorkloadPod {
         })
     }
 
-    /// Returns a failure if the pod is unschedulable and older than a minute. An extra replica of a
-    /// Deployment or StatefulSet does not count if another replica is ready and no update is
-    /// pending.
+    /// Returns a failure if a driver's pod is unschedulable and older than a minute.
+    ///
+    /// Returns `None` for a spare replica, which does no harm. A pod is a spare replica if its
+    /// Deployment or StatefulSet has another ready pod, and is not being updated.
     fn scheduling_failure(&self, workload: &DriverWorkload, now: Timestamp) -> Option<PodFailure> {
         let mut conditions = self.status.conditions.iter();
         let unschedulable = conditions.find(|condition| condition.reason == "Unschedulable")?;

@@ -45,8 +45,8 @@ const LOGIN_PLUGIN_TIMEOUT: Duration = Duration::from_secs(45);
 pub(super) struct CredentialsProvider {
     user: AuthInfo,
     crypto_provider: Arc<CryptoProvider>,
-    /// The result of the latest attempt to load the credentials, or `None` before the first run of
-    /// the kubeconfig's login plugin. The mutex stays locked during an attempt.
+    /// The result of the latest attempt to load the API server credentials, or `None` before the
+    /// first attempt. The mutex stays locked during an attempt.
     latest_attempt: Arc<Mutex<Option<LoginAttempt>>>,
 }
 
@@ -88,9 +88,10 @@ impl CredentialsProvider {
         Ok(Self { user, crypto_provider, latest_attempt: Arc::new(Mutex::new(first_attempt)) })
     }
 
-    /// Returns the current credentials, and first renews them if needed. If that runs the
-    /// kubeconfig's login plugin, the plugin is killed after `plugin_timeout`, or by default after
-    /// [`LOGIN_PLUGIN_TIMEOUT`].
+    /// Returns the current API server credentials, and first renews them if needed.
+    ///
+    /// A renewal can run the kubeconfig's login plugin (`exec`). `plugin_timeout` is the time after
+    /// which that plugin is killed, and defaults to [`LOGIN_PLUGIN_TIMEOUT`].
     pub(super) async fn credentials(
         &self,
         plugin_timeout: Option<Duration>,

@@ -11,19 +11,21 @@ use serde_json::json;
 
 use crate::api::missing_api;
 
-/// The HTTP status codes that the controllers take as a fact about an object or an RBAC permission,
-/// such as "the object does not exist". If a proxy sends one of these codes, the code is replaced
-/// by 502.
+/// The HTTP status codes from which the controllers draw a conclusion, such as "the object does not
+/// exist" for 404. Only the API server can know that, so these codes are replaced by 502 if they
+/// come from a proxy.
 const CODES_THAT_CALLERS_ACT_ON: [StatusCode; 4] =
     [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND, StatusCode::CONFLICT, StatusCode::GONE];
 
-/// Whether the HTTP client passes an error response on unchanged, or replaces the response because
-/// it may come from a proxy.
+/// What the HTTP client does with an error response: it passes on the API server's own errors, and
+/// replaces other responses, such as a proxy's error page.
 #[derive(Debug, PartialEq)]
 pub(super) enum ErrorResponse {
-    /// The response is a Status object from the API server, and stays unchanged.
+    /// The HTTP error response is a Kubernetes Status object from the API server, and is passed on
+    /// unchanged.
     FromApiServer,
-    /// The HTTP client returns this status code and this body instead of the original response.
+    /// The HTTP error response is misleading or unclear, like a proxy's error page, and is replaced
+    /// by this status code and this body.
     Replaced(StatusCode, String),
 }
 
@@ -43,9 +45,10 @@ struct StatusDetails {
 }
 
 impl ErrorResponse {
-    /// Decides whether an HTTP error response is a Status from the API server and stays unchanged,
-    /// or has to be replaced, like a proxy's error page. `path` is the path of the request, without
-    /// any path prefix that the server's URL has.
+    /// Decides whether an HTTP error response is passed on unchanged or replaced. The API server's
+    /// own errors are passed on, and a proxy's error page is replaced.
+    ///
+    /// `path` is the path of the request, without any path prefix that the server's URL has.
     pub(super) fn classify(code: StatusCode, path: &str, body: &[u8]) -> Self {
         let status = serde_json::from_slice::<StatusBody>(body).ok();
         let status = status.filter(|status| status.kind == "Status" && status.code == code);

@@ -4,7 +4,7 @@
 //! and at an empty entry in `NO_PROXY`, and reads files of any size.
 //!
 //! A kubeconfig, each token, key or certificate file that it references, and the output of a login
-//! plugin may each have at most 16 MiB. A user and password in the server's URL are ignored with a
+//! plugin are each limited to 16 MiB. A user and password in the server's URL are ignored with a
 //! warning, and the password is never printed.
 
 use std::env;
@@ -57,7 +57,8 @@ pub fn find_cluster(file: Option<&Path>, context: Option<&str>) -> Result<Config
     }))
 }
 
-/// Reads and merges several kubeconfigs. Returns `None` if none of the files exists.
+/// Reads and merges several kubeconfigs. A missing file is skipped if `may_be_missing` is true, and
+/// is an error otherwise. Returns `None` if no file was read.
 ///
 /// If several files define a cluster, user or context with the same name, or set the current
 /// context, the first file takes precedence.
@@ -109,8 +110,8 @@ fn read_unicode_file(file: &Path) -> io::Result<String> {
     text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "expected UTF-8 or UTF-16"))
 }
 
-/// Makes the relative file paths in a kubeconfig start at `directory`, which contains the
-/// kubeconfig, and replaces empty strings with `None`. client-go does the same.
+/// Resolves the relative file paths in a kubeconfig against `directory`, which contains the
+/// kubeconfig. Also replaces empty strings with `None`. client-go does the same.
 fn normalize_kubeconfig(kubeconfig: &mut Kubeconfig, directory: &Path) {
     let resolve = |path: &mut Option<String>| {
         let non_empty_path = path.take().filter(|path| !path.is_empty());

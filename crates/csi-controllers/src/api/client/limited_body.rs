@@ -21,13 +21,13 @@ pub(crate) fn is_response_too_large(error: &kube::Error) -> bool {
     format_with_causes(error).ends_with(TOO_LARGE_MESSAGE)
 }
 
-/// How long a response body may send no data, and what happens after that time.
+/// How long the client waits for more data of a response body, and what happens after that time.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum IdleTimeout {
     /// After this time without data, reading the response body fails with an error.
     Fails(Duration),
-    /// After this time without data, the response body ends without an error, because the
-    /// connection may be healthy and merely idle.
+    /// After this time without data, the response body ends without an error, because an idle
+    /// connection is not necessarily broken.
     Ends(Duration),
 }
 

@@ -12,14 +12,15 @@ use tokio::sync::{Mutex, MutexGuard, TryLockError};
 
 use super::rate_limit::RetryFlagSuspension;
 
-/// An async mutex that gives the API requests of its holder the normal priority in the rate
-/// limiter. Without this, a task that retries a failed object has a low priority, and would keep
-/// the mutex for a long time.
+/// An async mutex whose holder never has a low priority in the rate limiter for API requests.
+///
+/// A task that retries a failed object normally has a low priority. Its requests would be slow, so
+/// it would keep an ordinary mutex locked for a long time.
 #[derive(Default)]
 pub(crate) struct PriorityMutex<T>(Mutex<T>);
 
-/// The access to the value in a [`PriorityMutex`]. Dropping the guard unlocks the mutex, and
-/// restores the priority that the task's API requests had before in the rate limiter.
+/// The guard of a locked [`PriorityMutex`]. Dropping the guard unlocks the mutex, and gives the
+/// task its previous priority in the rate limiter for API requests.
 pub(crate) struct PriorityGuard<'a, T> {
     guard: MutexGuard<'a, T>,
     _suspension: RetryFlagSuspension,

@@ -126,7 +126,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the URL of the proxy that is selected with these environment variables.
+    /// Returns the URL of the proxy that the API server client would use with this configuration
+    /// and these environment variables, or `None` for a direct connection.
     fn choose(config: &Config, variables: &[(&str, &str)]) -> Result<Option<String>, String> {
         let environment = |name: &str| {
             let (_, value) = variables.iter().find(|(key, _)| *key == name)?;

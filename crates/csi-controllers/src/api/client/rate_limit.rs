@@ -58,8 +58,9 @@ pub(crate) struct RateLimiter {
     /// The time at which the rate limiter's token bucket will be full again, if no further request
     /// takes a token.
     full_at: Arc<Mutex<Instant>>,
-    /// The lock that a request for a previously failed object holds while it waits for the rate
-    /// limit. Only one of these requests competes with the other requests at a time.
+    /// The lock that gives retries a low priority in the rate limiter. An API request for a
+    /// previously failed object holds this lock while it waits for the rate limit, so at most one
+    /// retry competes with the other requests.
     retry_lock: Arc<AsyncMutex<()>>,
 }
 
@@ -73,10 +74,10 @@ impl RateLimiter {
         Some(Self { token_interval, burst: burst.get(), full_at, retry_lock: Arc::default() })
     }
 
-    /// Makes a task that retries a failed object wait until the earlier retries have passed the
-    /// rate limit. Later retries then wait until the returned guard is dropped.
+    /// Makes the retries of failed objects pass the API rate limiter one at a time.
     ///
-    /// Returns `None` immediately if the current task is not a retry.
+    /// If the current task is a retry, waits for the earlier retries, and returns a guard that
+    /// blocks the later retries. Otherwise returns `None` immediately.
     pub(super) async fn wait_for_earlier_retries(&self) -> Option<MutexGuard<'_, ()>> {
         let is_retry = IS_RETRY.try_with(Cell::get).unwrap_or(false);
         if is_retry { Some(self.retry_lock.lock().await) } else { None }

@@ -46,17 +46,18 @@ const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// A healthy API server sends a bookmark event every minute. HTTP/2 pings cannot replace this
 /// timeout, because a proxy responds to pings even after it has lost the API server.
 const HTTP2_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The query parameter that makes the API server end a watch over HTTP/1 after 35 s. HTTP/1 has no
-/// pings, so only this regular end shows that an idle connection still works. The server sends a
-/// bookmark event shortly before the end.
+/// The query parameter that makes the API server end a watch request after 35 s. It is used with
+/// HTTP/1, which has no pings. There, only a response that ends on time shows that an idle
+/// connection still works. The server sends a bookmark event shortly before the end.
 const HTTP1_WATCH_TIMEOUT_PARAMETER: &str = "timeoutSeconds=35";
-/// How long a watch over HTTP/1 can be idle before the client stops waiting.
+/// How long a watch over HTTP/1 can receive no data before the client stops waiting for the API
+/// server.
 const HTTP1_WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The shortest time for which a client keeps its HTTP/1 connections before it replaces them after
 /// a server error. Without this limit, a failing admission webhook would cause constant reconnects.
 const MIN_POOL_LIFETIME: Duration = Duration::from_secs(2);
-/// If a request is cancelled after it has waited this long for its response, the server may be
-/// hanging, and all clients open new connections.
+/// How long an API request must have waited for its response before cancelling the request makes
+/// all clients open new connections. A wait of this length suggests that the server hangs.
 const RECONNECT_AFTER_WAIT: Duration = Duration::from_secs(3);
 /// The HTTP/2 stream window, which is how many unread bytes of one watch can be buffered in memory.
 /// hyper's default is 2 MB.
@@ -68,14 +69,14 @@ type ServerOrProxyStream = MaybeHttpsStream<TokioIo<TcpStream>>;
 type BoxedConnector<S = ServerOrProxyStream> = BoxCloneSyncService<Uri, S, BoxError>;
 type ConnectionPool = legacy::Client<BoxedConnector<MaybeHttpsStream<ServerOrProxyStream>>, Body>;
 
-/// The kind of requests that a client is created for.
+/// The kind of requests that an API server client is created for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientPurpose {
-    /// The client is for all kinds of requests. Its watches share one HTTP/2 connection, and its
-    /// other requests use HTTP/1.
+    /// The API server client is for all kinds of requests. Its watches share one HTTP/2 connection,
+    /// and its other requests use HTTP/1.
     Any,
-    /// The client is for watches. It also sends its other requests over the HTTP/2 connection of
-    /// the watches, so that these requests can test that connection.
+    /// The API server client is for watches. It also sends its other requests over the HTTP/2
+    /// connection of the watches, so that these requests can test that connection.
     Watches,
 }
 
@@ -95,8 +96,8 @@ struct ConnectionPools {
     http1: ConnectionPool,
     http2: ConnectionPool,
     http1_created_at: Instant,
-    /// How many reconnects had been requested when the HTTP/1 connection pool was created. If the
-    /// count in [`ApiServer`] is higher, the pool has to be replaced.
+    /// The value that the reconnect counter of [`ApiServer`] had when the HTTP/1 connection pool
+    /// was created. If the counter has increased since, the pool has to be replaced.
     http1_reconnect_count: u64,
 }
 
@@ -305,8 +306,9 @@ fn query_parameters(uri: &Uri) -> impl Iterator<Item = &str> {
     uri.query().unwrap_or_default().split('&')
 }
 
-/// Returns the URI of a watch request with its `timeoutSeconds` reduced to at most 35. The server
-/// then ends the watch before the client's [`HTTP1_WATCH_IDLE_TIMEOUT`] expires.
+/// Returns the URI of a watch request with its `timeoutSeconds` reduced to at most 35, or `None` if
+/// the new URI is invalid. The server then ends the watch before the client's
+/// [`HTTP1_WATCH_IDLE_TIMEOUT`] expires.
 fn with_short_watch_timeout(uri: &Uri) -> Option<Uri> {
     let is_long_timeout = |parameter: &str| {
         let seconds = parameter.strip_prefix("timeoutSeconds=");

@@ -32,7 +32,7 @@ pub(crate) struct ParsedWatchEvent<K> {
     /// The change of an object, or `None` for a bookmark or an object that cannot be parsed. The
     /// event is boxed, because a PV takes over 3 kB.
     pub(crate) event: Option<Box<Event<K>>>,
-    /// The resourceVersion of the object or bookmark.
+    /// The resourceVersion that this watch event carries.
     pub(super) version: Option<String>,
     pub(super) is_bookmark: bool,
 }

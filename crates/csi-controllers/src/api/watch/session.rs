@@ -29,8 +29,9 @@ use crate::api::{objects, parse};
 /// The timeout of the read request that tests the watches' connection to the API server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// A lower limit for the time between two resyncs, per watched object. A resync reads all objects
-/// again, so with this limit a watch reads on average at most 100 objects in 10 s.
+/// The minimum time between two resyncs of a watch is this value multiplied by the number of
+/// watched objects. A resync reads all objects again, so a watch reads on average at most 100
+/// objects in 10 s.
 const RESYNC_TIME_PER_OBJECT: Duration = Duration::from_millis(100);
 
 /// How often a [`WatchSession`] checks its connection and restarts its watches. Longer intervals
@@ -88,11 +89,13 @@ struct SessionState {
     watch_health: Mutex<Vec<Weak<WatchHealth>>>,
 }
 
-/// Whether one watch currently works, and if not, why. The periodic test of the watches' connection
-/// has such a value too. The [`WatchSession`] monitors the watch until this value is dropped.
+/// Whether one Kubernetes watch currently works, and if not, why. The [`WatchSession`] monitors the
+/// watch until this value is dropped.
+///
+/// The periodic test of the API server connection also records its result in a value of this type.
 pub(crate) struct WatchHealth {
-    /// The name of the watched resource, such as `persistentvolumes`, or the text `connection` if
-    /// this value belongs to the periodic test of the watches' connection.
+    /// The name of the watched resource, such as `persistentvolumes`. The periodic test of the API
+    /// server connection is monitored like a watch, and uses the name `connection`.
     pub(crate) resource: String,
     /// Whether the controller cannot work without this watch.
     is_essential: bool,
@@ -103,8 +106,8 @@ pub(crate) struct WatchHealth {
 struct WatchHealthState {
     /// The current failure, or `None` while the watch works.
     failure: Option<WatchFailure>,
-    /// The URL path of the watched resource that can be read to test the connection, or `None`
-    /// before the first watch request.
+    /// The URL path from which the watched resource can be read to test the API server connection,
+    /// or `None` before the first watch request.
     path: Option<String>,
     /// Whether the latest watch response used HTTP/2. The connection of a watch over HTTP/1 does
     /// not have to be tested, because that watch gets a new connection every 35 s.
@@ -159,7 +162,8 @@ impl WatchSession {
         watch_health
     }
 
-    /// Returns the health of each running watch, and of the periodic test of their connection.
+    /// Returns the health of each running watch, and of the periodic test of the API server
+    /// connection.
     pub(crate) fn health_of_watches(&self) -> Vec<Arc<WatchHealth>> {
         self.0.watch_health.lock().iter().filter_map(Weak::upgrade).collect()
     }
@@ -171,8 +175,8 @@ impl WatchSession {
     }
 
     /// Periodically tests the watches' connection to the API server with a read request, and
-    /// reconnects if the read fails. Each test reads the next of the watched resources that the
-    /// controllers cannot work without.
+    /// reconnects if the read fails. Each test reads one of the watched resources that the
+    /// controllers cannot work without, and these resources take turns.
     ///
     /// The metric `csi_controller_watch_failing_seconds` shows failed tests with the label
     /// `resource="connection"`.
@@ -223,8 +227,8 @@ impl WatchSession {
         self.0.relist_signal.subscribe()
     }
 
-    /// Requests an early test of the connection after a watch has failed. Does nothing if the
-    /// controller can work without that watch.
+    /// Asks the periodic test of the API server connection to run earlier than planned, because a
+    /// watch has failed. Does nothing if the controller can work without that watch.
     pub(super) fn request_early_check(&self, watch_health: &WatchHealth) {
         if watch_health.is_essential {
             self.0.check_requested.notify_one();
@@ -238,7 +242,7 @@ impl WatchSession {
         self.0.resync_period.max(min_interval).max(RESYNC_TIME_PER_OBJECT * object_count)
     }
 
-    /// Tests the connection with a list request that the API server has to serve from etcd.
+    /// Tests the API server connection with a list request that has to be served from etcd.
     /// `watch_version` is the latest resourceVersion that a watch has received.
     ///
     /// If etcd's resourceVersion is below `watch_version`, etcd was restored from a backup. All
@@ -273,9 +277,9 @@ impl WatchSession {
         Ok(())
     }
 
-    /// Selects the watched resource that is read for the next test of the connection, or returns
-    /// `None` if no test is needed. `check_number` counts the tests, so that the resources take
-    /// turns.
+    /// Selects the watched resource that is read for the next test of the API server connection, or
+    /// returns `None` if no test is needed. `check_number` counts the tests, so that the resources
+    /// take turns.
     fn select_check_target(&self, check_number: usize) -> Option<CheckTarget> {
         let mut working = Vec::new();
         let mut failing = Vec::new();
@@ -313,16 +317,17 @@ impl WatchHealth {
         self.state.lock().failure = None;
     }
 
-    /// Records that the watch has not worked since `start`. Returns whether the error message
-    /// differs from the previous message.
+    /// Records that a watch has been failing since `start`. Returns `true` if the error is new: the
+    /// watch worked before, or its previous error had another text.
     pub(crate) fn record_failure(&self, start: Instant, error: &ReconcileError) -> bool {
         // A missing API does not block the controller, because there are no objects to work on.
         let is_blocking = self.is_essential && !matches!(error, ReconcileError::MissingApi(_));
         self.set_failure(start, error, is_blocking)
     }
 
-    /// Records a failure of the watch that does not prevent the controller from working. Returns
-    /// whether the error message differs from the previous message.
+    /// Records that a watch has been failing since `start`, but that its controller can still work.
+    /// Returns `true` if the error is new: the watch worked before, or its previous error had
+    /// another text.
     pub(super) fn record_non_blocking_failure(
         &self,
         start: Instant,
@@ -331,9 +336,12 @@ impl WatchHealth {
         self.set_failure(start, error, false)
     }
 
-    /// Stores a failure of the watch, and returns whether the message differs from the previous
-    /// message. If the watch was already failing, the earlier start time is kept, unless
-    /// `is_blocking` has changed.
+    /// Records that a watch has been failing since `start`. `is_blocking` says whether the failure
+    /// prevents the watch's controller from working. Returns `true` if the error is new: the watch
+    /// worked before, or its previous error had another text.
+    ///
+    /// If the watch was already failing with the same `is_blocking`, `start` is ignored, and the
+    /// failure still counts from its original beginning.
     fn set_failure(&self, start: Instant, error: &ReconcileError, is_blocking: bool) -> bool {
         let mut state = self.state.lock();
         let message = error.to_string();
@@ -344,9 +352,10 @@ impl WatchHealth {
         is_new
     }
 
-    /// Records that a failing watch has received more objects of its list. The duration of the
-    /// failure restarts at zero, so that a slow list does not make the controller count as stuck.
-    /// The controller already gets current objects during the list.
+    /// Records that a watch which has failed is now making progress in listing all objects again.
+    ///
+    /// The time for which the watch has been failing restarts at zero. Otherwise a slow list would
+    /// make the health check report the controller as stuck, although it gets current objects.
     pub(super) fn record_list_progress(&self) {
         let mut state = self.state.lock();
         if let Some(failure) = &mut state.failure
@@ -356,7 +365,8 @@ impl WatchHealth {
         }
     }
 
-    /// Stores the URL path of the watched resource, which can be read to test the connection.
+    /// Stores the URL path from which the watched resource can be read to test the API server
+    /// connection.
     pub(super) fn on_request(&self, path: &str) {
         self.state.lock().path.get_or_insert_with(|| path.to_owned());
     }

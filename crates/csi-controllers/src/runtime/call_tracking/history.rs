@@ -20,8 +20,8 @@ const MIN_OBJECTS_FOR_OUTAGE: usize = 3;
 /// How long driver calls must keep failing before an outage of the storage backend is reported. A
 /// shorter failure may end with the next retry.
 const MIN_OUTAGE_DURATION: SignedDuration = SignedDuration::from_secs(20);
-/// How long a driver call can run before it counts as hanging. The call's own timeout is not
-/// enough, because some Helm charts set a timeout of hours.
+/// How long a driver call can run before it counts as hanging. Waiting for the call's timeout would
+/// take too long, because some Helm charts set a timeout of hours.
 const CALL_HANGS_AFTER: SignedDuration = SignedDuration::from_secs(120);
 
 /// The running and failed driver calls of all objects, and the last success of each CSI method.
@@ -39,8 +39,8 @@ pub(crate) struct CallHistory {
 /// backend: the namespace, the node, and whether the call copies data.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CallContext {
-    /// The namespace of the PVC or VolumeSnapshot. Failures in only one namespace are probably a
-    /// user's mistake.
+    /// The namespace of the PVC or VolumeSnapshot that a driver call is for. Failures in only one
+    /// namespace are probably a user's mistake, and not a storage outage.
     pub(super) namespace: String,
     /// The node that a volume is attached to or detached from.
     pub(super) node: Option<String>,
@@ -62,21 +62,22 @@ struct ObjectCalls {
 /// A summary of the failed driver calls for one object.
 #[derive(Clone, Debug)]
 struct CallFailure {
-    /// The kind of the error that says most about the cause, among the object's failed driver
-    /// calls.
+    /// The most informative kind of error that the driver calls for this object have returned. For
+    /// example, a specific error is more informative than a timeout.
     kind: CallErrorKind,
-    /// The message of the error that says most about the cause, among the object's failed driver
-    /// calls.
+    /// The most informative error message that the driver calls for this object have returned. For
+    /// example, a specific error is more informative than a timeout.
     message: String,
-    /// Whether the error is NOT_FOUND or RESOURCE_EXHAUSTED. For an attachment, these codes can
-    /// mean that the node does not exist or has reached its volume limit.
+    /// Whether the failure of a driver call is possibly a problem of one node, and not of the
+    /// storage backend. This is true for NOT_FOUND and RESOURCE_EXHAUSTED. For an attachment, these
+    /// codes can mean that the node does not exist or has reached its volume limit.
     may_blame_node: bool,
-    /// Whether a later driver call has timed out after the error in `message`. If so, that error
-    /// may no longer be the cause.
+    /// Whether a driver call has timed out after the stored error `message` was returned. If so,
+    /// the stored error is possibly out of date.
     later_call_timed_out: bool,
-    /// The time when the first failed call ended.
+    /// The time when the first failed driver call for this object ended.
     first_time: Timestamp,
-    /// The time when the latest failed call ended.
+    /// The time when the latest failed driver call for this object ended.
     latest_time: Timestamp,
 }
 
@@ -123,11 +124,11 @@ impl CallHistory {
         self.forget_object(tracking_id);
     }
 
-    /// Records a failed driver call for an object. `has_response` says whether the error comes from
-    /// the driver itself.
+    /// Records a failed driver call for an object, such as a PVC. `has_response` is `false` if the
+    /// driver sent no response.
     ///
-    /// Usually returns `None`. If the call has timed out, and an earlier error of the object says
-    /// more about the cause, returns the message of that earlier error.
+    /// If the call has timed out, and an earlier call for the object had a more informative error,
+    /// returns the message of that earlier error. Otherwise returns `None`.
     pub(super) fn record_failure(
         &mut self,
         tracking_id: u64,
@@ -232,8 +233,9 @@ impl CallFailure {
 }
 
 impl ObjectCalls {
-    /// Returns the failure of this object's driver calls, if there is one. A call that hangs counts
-    /// as failed from the time when it began, unless the call copies data, as a clone does.
+    /// Returns the failure of this object's driver calls, or `None` if they are not failing. A call
+    /// that has been running for [`CALL_HANGS_AFTER`] counts as failed since its start, unless the
+    /// call copies data, as a clone does.
     fn current_failure(&self, now: Timestamp) -> Option<CallFailure> {
         let hanging_since =
             self.running_since.filter(|began| now.duration_since(*began) >= CALL_HANGS_AFTER);

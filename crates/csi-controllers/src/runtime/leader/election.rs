@@ -33,7 +33,7 @@ const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
 /// duration. After this time, the leader releases the Lease even if no other replica has requested
 /// it.
 ///
-/// The other replicas may run an upstream sidecar such as external-provisioner, which uses the same
+/// The other replicas can run an upstream sidecar such as external-provisioner, which uses the same
 /// Lease but never requests it. After the release, that sidecar has one lease duration to take the
 /// Lease.
 const MAX_LEASE_DURATIONS_WHILE_NOT_READY: u32 = 4;
@@ -90,7 +90,8 @@ impl ElectionState {
         }
     }
 
-    /// Stops renewing the Lease, whether or not the release reaches the API server.
+    /// Marks this replica as no longer the leader, so that it stops renewing the Lease. If the
+    /// request that releases the Lease then fails, the Lease simply expires.
     pub(super) fn resign(&mut self) {
         self.has_resigned = true;
     }

@@ -55,17 +55,18 @@ pub(crate) struct RetryState {
     /// An upper limit for the backoff of the current operation, in addition to
     /// `--retry-interval-max`.
     max_backoff: Duration,
-    /// The earliest time at which the object's current operation may be attempted again.
+    /// The earliest time for the next attempt of the object's current operation.
     next_attempt_at: Instant,
     /// A hash of the object's last error message, so that the same error is not reported twice
     /// during one backoff. The hash is cleared when the operation is attempted again.
     last_error_hash: Option<u64>,
-    /// The gRPC code and the time of the driver's latest error for the current operation. This is
-    /// cleared when the backoff is ended early.
+    /// The gRPC code and the time of the driver's latest error for the operation that is being
+    /// retried, such as an expansion. The field is cleared when the operation's backoff is ended
+    /// early.
     driver_error: Option<(Code, Instant)>,
     /// The handle under which the object's driver calls are recorded, to detect outages of the
-    /// storage backend. The failed calls are forgotten when the handle is dropped, so it is kept
-    /// here between attempts.
+    /// storage backend. Dropping the handle forgets the failed calls, so this field keeps the
+    /// handle between two attempts to reconcile the object.
     pub(super) tracked_object: Option<Arc<TrackedObject>>,
 }
 
@@ -88,11 +89,12 @@ impl Default for RetryState {
 }
 
 impl RetryState {
-    /// Checks that an operation may be attempted now. `step` names the operation, such as `expand`,
-    /// and `input` is its parameters, such as the size.
+    /// Begins an attempt of an operation on an object, unless the operation is in its backoff.
+    /// `step` names the operation, such as `expand`, and `input` is its parameters, such as the
+    /// size.
     ///
-    /// Fails with `NotDue` if the same operation with the same parameters is still in its backoff.
-    /// Another operation or other parameters reset the backoff.
+    /// Fails with `NotDue` during the backoff. If `step` or `input` differs from the previous call,
+    /// the backoff is reset first.
     pub(crate) fn begin_step(
         &mut self,
         step: &'static str,
@@ -127,8 +129,9 @@ impl RetryState {
         self.step_began_at.elapsed()
     }
 
-    /// Delays the object's current operation until `age` has passed since its first attempt. Before
-    /// that time, fails with `NotDue`, and schedules the next attempt for that time.
+    /// Succeeds only if at least `age` has passed since the first attempt of the object's current
+    /// operation. Otherwise fails with `NotDue`, and schedules the next attempt for the time when
+    /// `age` will have passed.
     pub(crate) fn require_step_age(&mut self, age: Duration) -> Result<(), ReconcileError> {
         if self.step_age() < age {
             Err(self.requeue_after(age.saturating_sub(self.step_age())))
@@ -137,8 +140,8 @@ impl RetryState {
         }
     }
 
-    /// Schedules the next attempt after `delay`, without counting a failure. Returns the `NotDue`
-    /// error with which the reconciler ends the current attempt.
+    /// Schedules the next attempt to reconcile the object after `delay`, without counting a
+    /// failure. Returns the error `NotDue`, which the caller returns to end the current attempt.
     pub(crate) fn requeue_after(&mut self, delay: Duration) -> ReconcileError {
         self.next_transient_report = None;
         self.delay_next_attempt(delay);

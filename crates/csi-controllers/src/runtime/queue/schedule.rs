@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use super::attempts::RetryState;
 use crate::api::object_id::ObjectId;
 
-/// An edit of an object's labels or annotations normally ends the object's backoff, but not within
-/// this time after the previous edit. Without this limit, a webhook that changes the labels at each
-/// of our writes would cause retries without any delay.
+/// The minimum time between two edits of an object's labels or annotations for the second edit to
+/// cause an immediate retry. Without this limit, a webhook that changes the labels at each of our
+/// writes would cause retries without any delay.
 const MIN_EDIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The objects in one work queue, and the order in which they are reconciled.
@@ -64,14 +64,17 @@ enum QueueEntryState {
     /// The object waits until the time `due` to be reconciled. `retry_state` is set if an earlier
     /// attempt has failed or was postponed.
     Waiting { due: Instant, retry_state: Option<Box<RetryState>> },
-    /// A worker is reconciling the object. When that attempt ends, the object is reconciled again
-    /// if `has_changed` is true, and `deferred_shortening` is called to shorten its backoff.
+    /// A worker is reconciling the object. Both fields take effect when that attempt ends:
+    ///
+    /// - `has_changed`: the object has changed during the attempt, so it is reconciled again.
+    /// - `deferred_shortening`: a function that shortens the object's backoff. It is set if an
+    ///   early retry was requested during the attempt.
     Running { has_changed: bool, deferred_shortening: Option<fn(&mut RetryState)> },
 }
 
 impl QueueEntryState {
-    /// Calls `shorten`, which shortens a backoff, on the object's retry state. If the object is
-    /// being reconciled, the call is deferred until that attempt ends.
+    /// Shortens the backoff of a queued object by calling `shorten` on its retry state. If the
+    /// object is being reconciled, the call is deferred until that attempt ends.
     fn shorten_backoff(&mut self, shorten: fn(&mut RetryState)) {
         match self {
             Self::Running { deferred_shortening, .. } => *deferred_shortening = Some(shorten),
