@@ -266,7 +266,8 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_flag_overrides_the_snapshotters_default_timeout_even_if_set_to_10s() {
+    fn an_explicit_timeout_flag_replaces_the_snapshotters_60s_timeout_even_if_it_equals_the_flags_default()
+     {
         for (flags, expected) in [("", 60), ("--timeout=10s", 10), ("--timeout=2m", 120)] {
             let args = parse::<Shared>(flags);
             let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);

@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_warning_event_replaces_a_queued_one_for_the_same_pvc_unless_it_reports_a_leaked_volume()
+    async fn queued_warning_events_for_one_pvc_replace_each_other_but_warnings_about_leaked_volumes_are_all_kept()
      {
         let (events, mut warnings) = start(Duration::ZERO, None);
         for attempt in 1..=20_000 {

@@ -106,7 +106,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stripping_managed_fields_from_an_object_keeps_labels_and_parameters_with_that_same_name() {
+    fn removing_managed_fields_from_metadata_keeps_a_label_or_parameter_whose_key_is_managed_fields()
+     {
         let same_names = json!({"managedFields": "a", "metadata": "b"});
         let metadata = json!({"name": "disk", "managedFields": [{}], "labels": same_names});
         let text = json!({"metadata": metadata, "parameters": same_names}).to_string();

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn parsing_a_proxys_response_as_a_kubernetes_object_or_list_returns_an_error() {
+    fn parsing_an_html_page_or_unrelated_json_as_a_kubernetes_object_or_list_returns_an_error() {
         for text in ["", "{}", "[]", "<html>secret</html>", r#"{"status": "secret"}"#] {
             for error in [parse_object::<Pvc>(text).err(), parse_list_page::<Pvc>(text).err()] {
                 assert_eq!(

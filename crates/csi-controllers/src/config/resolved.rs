@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_has_no_effect_or_whose_value_must_be_corrected_causes_a_startup_warning() {
+    fn a_flag_that_has_no_effect_or_has_an_unusable_duration_causes_a_warning_at_startup() {
         for (flags, expected) in [
             ("--max-entries=5 --kube-api-qps=5 --kube-api-burst=20", ""),
             ("--reconcile-sync=0", "--reconcile-sync must be more than 0; using the default"),

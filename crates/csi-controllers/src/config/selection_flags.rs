@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_election_flag_is_required_by_cluster_wide_flags_and_conflicts_with_the_state_dir_flag()
+    fn leader_election_flag_is_required_by_strict_topology_and_default_fstype_and_conflicts_with_state_dir()
      {
         for (flags, expected) in [
             ("--strict-topology", ErrorKind::MissingRequiredArgument),

@@ -250,7 +250,7 @@ pod: kube-system/disk-x7k2p
     }
 
     #[test]
-    fn the_drivers_readiness_timestamp_is_updated_when_it_becomes_ready_but_not_for_a_new_error_message()
+    fn an_unready_drivers_readiness_timestamp_changes_when_it_becomes_ready_but_not_for_a_new_error_message()
      {
         let early = Timestamp::UNIX_EPOCH;
         let late = Timestamp::from_second(9).unwrap();

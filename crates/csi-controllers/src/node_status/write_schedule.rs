@@ -164,7 +164,8 @@ mod tests {
     }
 
     #[test]
-    fn the_csinode_annotation_of_a_flapping_driver_is_rate_limited_but_never_wrongly_says_ready() {
+    fn if_a_drivers_readiness_flaps_its_csinode_annotation_is_rate_limited_but_never_wrongly_says_ready()
+     {
         let wanted = |second| identity(if second % 2 == 0 { "ready" } else { "broken" }, "");
         let writes = count_writes_in_one_hour(wanted, |schedule, second, _| {
             assert!(
@@ -175,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn the_csinode_annotation_shows_a_ready_driver_at_once_even_after_many_changing_error_messages()
-    {
+    fn writing_many_error_messages_to_the_csinode_annotation_does_not_delay_the_write_of_a_ready_state()
+     {
         let wanted = |second| identity("broken", &format!(": attempt {second}"));
         let writes = count_writes_in_one_hour(wanted, |schedule, _, now| {
             assert_eq!(schedule.delay(&identity("ready", ""), now), NO_DELAY);
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_replaces_a_leftover_csinode_annotation_at_once_but_waits_60s_if_its_own_is_overwritten()
+    fn a_new_driver_process_takes_over_the_csinode_annotation_at_once_but_waits_60s_if_it_is_overwritten()
      {
         let now = Instant::now();
         let ready = identity("ready", "");

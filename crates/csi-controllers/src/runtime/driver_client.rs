@@ -454,7 +454,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_driver_call_that_fails_when_its_timeout_expires_is_always_reported_as_deadline_exceeded()
+    async fn any_error_of_a_driver_call_is_reported_as_deadline_exceeded_if_the_calls_timeout_has_already_expired()
      {
         let client =
             DriverClient::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());

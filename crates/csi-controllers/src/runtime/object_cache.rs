@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_object_cache_still_decompresses_objects_after_the_source_of_its_lz4_dictionary_is_deleted()
+    fn cached_objects_can_still_be_read_after_deleting_the_object_that_served_as_the_compression_dictionary()
      {
         let objects = [5000, 0, 30, 100_000].map(|size| {
             let mut object = attachment_at_version(1);
@@ -339,7 +339,8 @@ mod tests {
     /// object is created at resourceVersion 1, the controller writes resourceVersions 2 and 3, and
     /// the deletion begins at resourceVersion 4.
     #[test]
-    fn the_object_cache_reports_a_deletion_even_if_the_response_to_an_earlier_write_arrives_late() {
+    fn a_late_response_to_a_controllers_write_does_not_hide_the_objects_later_deletion_in_the_object_cache()
+     {
         for returns_after in 1..=4 {
             let mut cache = ObjectCache::default();
             let key = ObjectKey::from_object(&attachment_at_version(1));

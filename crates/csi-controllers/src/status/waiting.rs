@@ -480,13 +480,14 @@ mod tests {
     }
 
     #[test]
-    fn status_command_does_not_blame_a_pending_expansion_on_error_events_from_earlier_operations() {
+    fn status_command_ignores_error_events_of_earlier_operations_when_it_explains_a_pending_pvc_expansion()
+     {
         let events = [event("VolumeResizeFailed", "old", 99), event("ProvisioningFailed", "", 100)];
         assert_eq!(stuck_second_and_reason(Expand, Some(100), &events), (161, String::new()));
     }
 
     #[test]
-    fn status_command_measures_a_pending_expansion_from_its_first_event_if_the_pvc_has_no_start_time()
+    fn status_command_times_an_expansion_from_its_first_event_if_the_pvc_does_not_show_when_it_was_resized()
      {
         let events = [event("ExternalExpanding", "a", 200), event("Resizing", "b", 230)];
         assert_eq!(stuck_second_and_reason(Expand, None, &events), (261, "b".into()));

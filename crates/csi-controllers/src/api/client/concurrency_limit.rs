@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_api_rate_limiter_lets_a_new_request_overtake_waiting_retries_and_still_keeps_its_rate()
+    async fn the_api_rate_limiter_serves_a_new_request_before_waiting_retries_without_exceeding_the_rate_limit()
      {
         let limiter =
             ConcurrencyLimiter::new(16, RateLimiter::new(Some(10.0), 1.try_into().unwrap()));

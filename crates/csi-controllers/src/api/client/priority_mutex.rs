@@ -60,7 +60,7 @@ mod tests {
     use crate::api::client::{RateLimiter, with_retry_flag};
 
     #[tokio::test]
-    async fn the_api_rate_limiter_does_not_queue_a_task_behind_retries_while_the_task_holds_a_priority_mutex()
+    async fn a_retrying_task_has_normal_priority_in_the_api_rate_limiter_while_it_holds_a_priority_mutex()
      {
         let rate_limiter = RateLimiter::new(Some(1.0), NonZeroU32::MIN).unwrap();
         let mutex = PriorityMutex::<()>::default();

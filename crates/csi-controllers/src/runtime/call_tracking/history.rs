@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn no_storage_outage_is_reported_unless_three_pvcs_in_two_namespaces_failed_since_the_last_success()
+    fn a_storage_outage_needs_failed_calls_for_three_pvcs_in_two_namespaces_since_the_last_successful_call()
      {
         for calls in [
             vec![(1, Internal); 5],
@@ -331,13 +331,14 @@ mod tests {
     }
 
     #[test]
-    fn a_storage_outage_is_reported_if_the_driver_returns_internal_errors_for_three_clones() {
+    fn a_storage_outage_is_reported_if_cloning_three_pvcs_fails_with_the_grpc_code_internal() {
         let history = history_after_calls(&[(100, Internal), (110, Internal), (120, Internal)]);
         assert!(history.outage(CREATE_VOLUME, at_second(900)).is_some());
     }
 
     #[test]
-    fn a_storage_outage_is_reported_again_if_driver_calls_fail_again_after_a_successful_call() {
+    fn if_driver_calls_fail_then_succeed_once_then_fail_again_the_storage_outage_counts_from_the_success()
+     {
         let history = history_after_calls(
             &[
                 three_calls_from_two_namespaces(Internal),
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_create_volume_outage_ends_when_too_few_failing_pvcs_remain_but_not_when_delete_volume_succeeds()
+    fn a_reported_create_volume_outage_ends_if_only_two_pvcs_still_fail_but_not_if_delete_volume_succeeds()
      {
         let mut history = history_after_calls(&three_calls_from_two_namespaces(Internal));
         history.record_success(50, "DeleteVolume", at_second(10));
@@ -362,7 +363,8 @@ mod tests {
     }
 
     #[test]
-    fn the_outage_report_keeps_showing_the_drivers_specific_error_when_later_calls_only_time_out() {
+    fn if_a_driver_call_returns_an_error_and_later_calls_time_out_the_outage_report_shows_the_first_error()
+     {
         let calls = [
             vec![(1, ResourceExhausted)],
             three_calls_from_two_namespaces(DeadlineExceeded),

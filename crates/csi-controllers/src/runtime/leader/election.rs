@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_driver_stays_unready_releases_its_lease_for_a_while_so_that_others_can_take_it()
+    fn a_leader_whose_driver_stays_unready_releases_its_lease_and_waits_one_lease_duration_to_retake_it()
      {
         let start = Instant::now();
         let lease = &mut Lease::default();
@@ -256,7 +256,8 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_fails_to_release_its_lease_stops_renewing_it_and_lets_it_expire() {
+    fn a_leader_that_wants_to_step_down_stops_renewing_its_lease_even_if_the_request_to_release_it_fails()
+     {
         for (is_stuck, takes_at) in [(false, 16), (true, 31)] {
             let start = Instant::now();
             let lease = &mut Lease::default();

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lasting_conflicts_or_api_server_errors_are_reported_within_a_minute_even_if_attempts_are_slow()
+    async fn repeated_write_conflicts_or_api_errors_cause_a_warning_within_a_minute_even_if_each_attempt_is_slow()
      {
         for error in
             [ReconcileError::ApiServerUnavailable("timed out".into()), ReconcileError::Conflict]
