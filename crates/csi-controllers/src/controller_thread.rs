@@ -127,8 +127,8 @@ pub async fn start(
 
 /// Starts the controllers for a driver that runs in another process.
 ///
-/// A driver in Rust calls [`Args::serve`](crate::Args::serve) instead, as the [crate's front
-/// page](crate) shows.
+/// [`Args::serve`](crate::Args::serve) calls this function for a driver in Rust. Such a driver should
+/// use `Args`, as the [crate's front page](crate) shows.
 ///
 /// The controllers run in a separate thread, and wait until the driver is ready. Depending on
 /// [`Settings::identity`], that thread also publishes the driver's state on the CSINode, and
@@ -300,7 +300,7 @@ async fn run_until_stopped(
         if config.controllers.is_empty() {
             return Ok(());
         }
-        run_controllers(config, server, monitor, metrics, plugin, stop.clone()).await
+        run_supervisor(config, server, monitor, metrics, plugin, stop.clone()).await
     };
     tokio::select! {
         never = keep_probing(config, monitor) => match never {},
@@ -369,7 +369,7 @@ async fn run_node_status_until_stopped(
 
 /// Creates the clients for the API server and the driver, and runs the controllers until `stop` is
 /// set. Meanwhile, reports the controllers' problems in the metrics and in an Event.
-async fn run_controllers(
+async fn run_supervisor(
     config: &Arc<ResolvedConfig>,
     server: &Arc<ApiServer>,
     monitor: &Monitor,

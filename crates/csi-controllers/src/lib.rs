@@ -34,7 +34,8 @@
 //! | [`Local`] | the driver on each node | `--controllers=provisioner --state-dir=DIR` |
 //!
 //! The state directory must outlive the container. It records the volumes that are being created,
-//! so that a restart leaks no volume.
+//! so that a restart leaks no volume. With `Shared`, these records are only in memory, so a restart
+//! can leak the volume of a PVC that is deleted during its creation.
 //!
 //! The controllers call the driver over its socket, and run in a separate thread. The driver
 //! therefore keeps mounting volumes while the API server is unreachable, and after a panic in a
@@ -64,6 +65,8 @@
 //! | `ring` | installs ring as the crypto provider of rustls, unless the process has one | your build must install a provider |
 //! | `v1_33` | chooses this version feature of `k8s-openapi` | your build must choose one from `v1_33` to `v1_37` |
 
+// To follow a new PVC, read `driver_args`, `controller_thread`, `supervisor`,
+// `runtime::shared_watches` and `provisioner::pvcs`, in this order.
 mod api;
 mod attacher;
 mod config;

@@ -43,7 +43,9 @@ use crate::volumes::topology::NodeLocationCache;
 #[doc(hidden)]
 pub const PROVISIONER_STATE_DIR: &str = "unfinished-volumes";
 
-/// The provisioner's state that outlives a restart of the controllers or a change of the leader.
+/// The provisioner's state that outlives a restart of the driver or a change of the leader.
+///
+/// After a panic of the controllers' thread, only the requests in `--state-dir` remain.
 pub(crate) struct Provisioner {
     unfinished: UnfinishedVolumes,
     /// The API server client for CSIStorageCapacity objects.

@@ -11,8 +11,8 @@
 //!   object. The Lease is still renewed until the running reconciliations have ended, and is then
 //!   released.
 //!
-//! A Lease is never released while a driver call is running, because the next leader could then
-//! make a conflicting call.
+//! A Lease is never released while a controller still waits for a driver call, because the next
+//! leader could then make a conflicting call. A call that has timed out may continue in the driver.
 //!
 //! To add a controller, write a [`Reconciler`](crate::runtime::queue::Reconciler) and a function
 //! `start` that fills its [`WorkQueue`](crate::runtime::queue::WorkQueue) from [`SharedWatches`].

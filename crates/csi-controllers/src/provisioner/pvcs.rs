@@ -178,7 +178,8 @@ struct PvcReconciler {
 
 /// Returns whether this process has to create the volume for a PVC.
 ///
-/// A provisioner on a node creates the volume only if its node is the PVC's selected node.
+/// Kubernetes must first have annotated the PVC with this driver as its provisioner. A provisioner
+/// on a node creates the volume only if its node is the PVC's selected node.
 fn needs_volume(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
     is_pending(pvc) && driver.owner_of_pvc(pvc) == Some(ObjectOwner::ThisProcess)
 }
@@ -341,7 +342,7 @@ impl PvcReconciler {
     }
 
     /// Creates the volume and the PV for a PVC, unless the PVC has to wait for the scheduler or a
-    /// volume populator. Returns whether a volume was created.
+    /// volume populator. Returns whether a new PV was created.
     async fn provision(
         &self,
         pvc: Box<PersistentVolumeClaim>,

@@ -46,6 +46,8 @@ use crate::volumes::parameters::parameters_for_driver;
 
 /// The gRPC codes after which the outcome of a driver call is unknown. The driver is possibly still
 /// working on the call, or has even completed it.
+///
+/// CreateVolume is an exception: there, RESOURCE_EXHAUSTED means that no volume was created.
 pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Cancelled,
     Code::DeadlineExceeded,

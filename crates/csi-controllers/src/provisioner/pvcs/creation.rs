@@ -54,6 +54,7 @@ impl PvcReconciler {
         let pvc_id = request.pvc_id();
         let is_retry = self.unfinished.contains(&pvc_id);
         self.bypass_cache(&pvc_id);
+        // This call saves every request in `unfinished`, not only a clone or restore.
         self.protection.begin_request(request).await?;
 
         let message = format!("Creating a volume{}", self.on_node_suffix());
