@@ -88,7 +88,9 @@ enum CallErrorKind {
     Busy,
     /// The driver has not responded before the timeout.
     NoResponse,
-    /// The driver has responded with its own error when the call's timeout expired.
+    /// The driver itself has returned DEADLINE_EXCEEDED, which means that the operation took too
+    /// long. The driver's error message can name the cause, so this kind is more informative than
+    /// a call that gets no response at all.
     Timeout,
     /// The driver call has failed with an error that is neither a timeout nor ABORTED.
     Other,
