@@ -75,8 +75,8 @@ async fn the_attacher_reports_an_error_if_repeating_the_attach_of_an_already_att
 }
 
 #[tokio::test]
-async fn a_timed_out_attach_or_detach_is_retried_at_once_when_list_volumes_shows_that_it_succeeded()
-{
+async fn a_timed_out_attach_or_detach_completes_without_backoff_when_list_volumes_shows_the_requested_state()
+ {
     let cluster = start_attacher([Status::deadline_exceeded("slow")]).await;
     wait_for_attachment_status(&cluster, "attachError").await;
     cluster.driver.attach_without_call("data", "id of node-1");

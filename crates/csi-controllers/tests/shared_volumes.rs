@@ -352,7 +352,7 @@ async fn a_volume_is_attached_again_if_list_volumes_no_longer_shows_it_as_attach
 }
 
 #[tokio::test]
-async fn a_volume_detached_outside_kubernetes_is_reattached_even_if_list_volumes_once_returns_endless_pages()
+async fn a_volume_detached_outside_kubernetes_is_reattached_even_if_the_first_listing_of_volumes_never_ends()
  {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);

@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pre_provisioned_local_snapshot_is_checked_or_deleted_only_after_it_is_labelled_with_its_node()
+    fn a_node_must_label_a_pre_provisioned_snapshot_as_its_own_before_checking_its_readiness_or_deleting_it()
      {
         let step_after = |changes: &[fn(&mut Value)]| {
             let content =

@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn status_command_times_an_expansion_from_its_first_event_if_the_pvc_does_not_show_when_it_was_resized()
+    fn status_command_shows_an_expansion_of_unknown_age_as_stuck_a_minute_after_the_first_expansion_event()
      {
         let events = [event("ExternalExpanding", "a", 200), event("Resizing", "b", 230)];
         assert_eq!(stuck_second_and_reason(Expand, None, &events), (261, "b".into()));
