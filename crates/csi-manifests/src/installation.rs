@@ -17,12 +17,12 @@ use std::ptr;
 
 use serde_json::Value;
 
-use crate::declared::{Declared, RunningDriver};
 use crate::index::Index;
 use crate::input::Loss;
 use crate::objects::{entries, is_exported, name, of_kind, text};
 use crate::paths::Place;
-use crate::sidecar::{CONTROLLERS, Job, Sidecar};
+use crate::recognition::{CONTROLLERS, Job, Sidecar};
+use crate::running_driver::{Declared, RunningDriver};
 use crate::workload::{Container, Workload};
 
 /// A function that validates arguments of the `csi-identity` binary, and returns the reason if they

@@ -38,9 +38,7 @@ mod yaml_outline;
 // The hidden modules model the deployment of a driver. csi-testkit builds its rules on them, and
 // other crates should not use them.
 #[doc(hidden)]
-pub mod declared;
-#[doc(hidden)]
-pub mod flags;
+pub mod command_line;
 #[doc(hidden)]
 pub mod image;
 #[doc(hidden)]
@@ -50,17 +48,19 @@ pub mod input;
 #[doc(hidden)]
 pub mod installation;
 #[doc(hidden)]
-pub mod needs;
-#[doc(hidden)]
 pub mod objects;
 #[doc(hidden)]
 pub mod paths;
 #[doc(hidden)]
 pub mod rbac;
 #[doc(hidden)]
-pub mod reserved;
+pub mod recognition;
 #[doc(hidden)]
-pub mod sidecar;
+pub mod required_permissions;
+#[doc(hidden)]
+pub mod reserved_parameters;
+#[doc(hidden)]
+pub mod running_driver;
 #[doc(hidden)]
 pub mod workload;
 

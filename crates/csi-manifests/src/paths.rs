@@ -5,9 +5,9 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::flags::Setting;
+use crate::command_line::Setting;
 use crate::objects::{entries, text};
-use crate::sidecar::{Job, Sidecar};
+use crate::recognition::{Job, Sidecar};
 use crate::workload::{Container, Workload};
 
 /// The storage behind a path in a container: the host, a volume, or the container itself.

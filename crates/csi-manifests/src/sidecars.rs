@@ -72,7 +72,7 @@ impl Job {
     /// permissions this crate knows.
     ///
     /// Before you add a version, compare its source with `flags.txt` and with the permissions in
-    /// the module `needs`.
+    /// the module `required_permissions`.
     pub fn known_versions(self) -> (Version, Version) {
         match self {
             Self::Provisioner => ((2, 0, 0), (6, 4, 1)),

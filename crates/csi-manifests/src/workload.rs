@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-use crate::flags::{Flags, HIDDEN, Setting, expand};
+use crate::command_line::{Flags, HIDDEN, Setting, expand};
 use crate::image::Image;
 use crate::index::Index;
 use crate::objects::{entries, label, name, namespace, text};
-use crate::sidecar::{Job, Origin, REPLACES, Sidecar};
+use crate::recognition::{Job, Origin, REPLACES, Sidecar};
 use crate::sidecars::go::Syntax;
 
 /// The kinds of Kubernetes objects that this crate searches for containers.

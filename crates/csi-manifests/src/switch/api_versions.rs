@@ -5,10 +5,10 @@
 
 use super::Options;
 use super::replacement::ReplacementError;
-use crate::flags::Setting;
+use crate::command_line::Setting;
 use crate::installation::Installation;
 use crate::objects::text;
-use crate::sidecar::Sidecar;
+use crate::recognition::Sidecar;
 use crate::sidecars::{Job, Version};
 use crate::workload::{Container, Workload};
 

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use super::pod::containers_mut;
 use super::prepend_if_missing;
 use super::summary::WorkloadNotes;
-use crate::flags::Setting;
+use crate::command_line::Setting;
 use crate::installation::Installation;
 use crate::objects::{entries, name, text};
-use crate::sidecar::{Origin, Sidecar};
+use crate::recognition::{Origin, Sidecar};
 use crate::workload::{Container, Workload};
 
 /// The pod label by which csi-identity's Prometheus PodMonitor finds the pods with metrics ports.

@@ -12,9 +12,9 @@ use super::Options;
 use super::summary::WorkloadNotes;
 use crate::index::Index;
 use crate::installation::Driver;
-use crate::needs::{self, LEASES, Need, When};
 use crate::objects::{entries, label, name, namespace, of_kind, text};
 use crate::rbac::{Account, Scope, Verdict, split_resource};
+use crate::required_permissions::{self, LEASES, Need, When};
 use crate::workload::Workload;
 
 /// The prefix of the name of each RBAC role and binding that the command `csi-identity switch`
@@ -122,8 +122,13 @@ impl<'a> PermissionCheck<'a> {
                 self.doubts.insert("the manifests do not contain the roles".to_owned());
                 continue;
             }
-            let mut needs = needs::of(driver, workload, container, sidecar).unwrap_or_default();
-            needs.extend(needs::beyond_manifests(sidecar, publishes_identity, removes_taint));
+            let mut needs =
+                required_permissions::of(driver, workload, container, sidecar).unwrap_or_default();
+            needs.extend(required_permissions::beyond_manifests(
+                sidecar,
+                publishes_identity,
+                removes_taint,
+            ));
             if !is_for_controller && !needs.is_empty() && !self.has_own_account_and_token() {
                 return Err("publish_identity and startup_taint need a pod with its own service account and a mounted token".to_owned());
             }

@@ -17,7 +17,7 @@ use super::upstream_version::find_upstream_version;
 use super::{Format, Options};
 use crate::installation::Installation;
 use crate::objects::{entries, is_exported};
-use crate::sidecar::{Origin, Sidecar};
+use crate::recognition::{Origin, Sidecar};
 use crate::sidecars::{Job, Validate};
 use crate::workload::{Container, Workload};
 

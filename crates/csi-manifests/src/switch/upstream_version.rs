@@ -2,9 +2,9 @@
 //! defaults of that version.
 
 use super::Options;
-use crate::flags::Flags;
+use crate::command_line::Flags;
 use crate::image::parse_version;
-use crate::sidecar::{Origin, Sidecar};
+use crate::recognition::{Origin, Sidecar};
 use crate::sidecars::{Flag, Job, Version};
 use crate::workload::Container;
 

@@ -1,6 +1,6 @@
 //! Gives the rules for manifests access to the name and capabilities of a running driver.
 
-use csi_manifests::declared::RunningDriver;
+use csi_manifests::running_driver::RunningDriver;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerRpc;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;

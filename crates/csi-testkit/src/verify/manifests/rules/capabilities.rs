@@ -8,7 +8,7 @@ use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::{Driver, Installation};
 use csi_manifests::objects::name;
-use csi_manifests::sidecar::{Job, Origin};
+use csi_manifests::recognition::{Job, Origin};
 
 const NEEDS_DRIVER: &str =
     "needs --endpoint or --command, to compare the manifests with the driver";

@@ -9,8 +9,8 @@ use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::{Driver, Installation};
 use csi_manifests::objects::{label, text};
-use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
-use csi_manifests::sidecar::{Job, Origin};
+use csi_manifests::recognition::{Job, Origin};
+use csi_manifests::reserved_parameters::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 
 /// A kind of class, StorageClass or VolumeSnapshotClass, with the sidecar that reads such classes.
 struct ClassKind {

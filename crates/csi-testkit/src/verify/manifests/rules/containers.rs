@@ -8,10 +8,10 @@ use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
-use csi_manifests::flags::Setting;
+use csi_manifests::command_line::Setting;
 use csi_manifests::installation::Installation;
 use csi_manifests::objects::{entries, text};
-use csi_manifests::sidecar::{Job, Origin, Sidecar};
+use csi_manifests::recognition::{Job, Origin, Sidecar};
 use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[ManifestCheck] = checks![

@@ -7,11 +7,11 @@ use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::FindingCase;
 use crate::verify::rules::checks;
-use csi_manifests::flags::Setting;
+use csi_manifests::command_line::Setting;
 use csi_manifests::installation::{Driver, Installation};
 use csi_manifests::objects::{entries, label, name, text};
 use csi_manifests::paths::{Place, mounts};
-use csi_manifests::sidecar::{Job, Origin};
+use csi_manifests::recognition::{Job, Origin};
 
 /// The `fsGroupPolicy` of a CSIDriver that does not set the field.
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";

@@ -10,7 +10,7 @@ use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
 use csi_manifests::paths::{Place, kubelet_directory, mounts};
-use csi_manifests::sidecar::Job;
+use csi_manifests::recognition::Job;
 use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[ManifestCheck] = checks![

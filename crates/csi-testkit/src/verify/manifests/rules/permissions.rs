@@ -10,10 +10,10 @@ use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
-use csi_manifests::needs::{self, Harm, LEASES, Need, When};
 use csi_manifests::objects::{label, name, text};
 use csi_manifests::rbac::{Account, Scope, Verdict, is_built_in, role_allows, split_resource};
-use csi_manifests::sidecar::Job;
+use csi_manifests::recognition::Job;
+use csi_manifests::required_permissions::{self, Harm, LEASES, Need, When};
 use csi_manifests::workload::Workload;
 
 pub(super) static RULES: &[ManifestCheck] = checks![
@@ -242,7 +242,12 @@ fn gaps_by_resource<'a>(
     let mut gaps = BTreeMap::<_, Vec<_>>::new();
     let account = resolve_service_account(installation, workload);
     for (container, sidecar) in workload.sidecars() {
-        let needs = needs::of(installation.driver_of(workload), workload, container, sidecar);
+        let needs = required_permissions::of(
+            installation.driver_of(workload),
+            workload,
+            container,
+            sidecar,
+        );
         match (&account, needs) {
             (_, Some(needs)) if needs.is_empty() => {}
             (Err(AccountError::Unknown(reason)), _) => findings.not_tested(reason),

@@ -9,7 +9,7 @@ use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
-use csi_manifests::flags::Setting;
+use csi_manifests::command_line::Setting;
 use csi_manifests::index::may_be_equal;
 use csi_manifests::installation::Installation;
 use csi_manifests::objects::{entries, is_exported, label, name, namespace, text};

@@ -7,12 +7,12 @@ use super::{BREAKS, ManifestCheck};
 use crate::verify::Problem;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
-use csi_manifests::flags::{HIDDEN, Setting};
+use csi_manifests::command_line::{HIDDEN, Setting};
 use csi_manifests::installation::Installation;
 use csi_manifests::paths::{
     Place, clean, kubelet_directory, locate, mounts, registration_directory, socket_path,
 };
-use csi_manifests::sidecar::{Job, Origin, Sidecar};
+use csi_manifests::recognition::{Job, Origin, Sidecar};
 use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[ManifestCheck] = checks![

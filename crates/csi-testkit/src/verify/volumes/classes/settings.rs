@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::key_value_files::{RPCS_WITH_SECRETS, StringMap};
 use super::{Classes, Secret, string_map, text_at};
 use csi_manifests::objects::invalid;
-use csi_manifests::reserved::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
+use csi_manifests::reserved_parameters::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
 
 /// The top-level fields that a StorageClass or a VolumeSnapshotClass can have.
 const CLASS_FIELDS: [&str; 12] = [

@@ -4,7 +4,7 @@
 //! kubernetes-csi project. The *agent* is the command `csi-identity agent`, which can do several
 //! jobs. A container is *switched* if `csi-identity switch` has given it the csi-identity image.
 
-use crate::flags::Flags;
+use crate::command_line::Flags;
 use crate::image::{Image, job_named};
 use crate::sidecars::go::Syntax;
 pub use crate::sidecars::{CONTROLLERS, Job};

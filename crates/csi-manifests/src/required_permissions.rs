@@ -9,12 +9,12 @@ mod upstream;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 use serde_json::Value;
 
-use crate::flags::Setting;
+use crate::command_line::Setting;
 use crate::installation::Driver;
 use crate::objects::text;
 use crate::rbac::Scope;
-use crate::reserved::RESERVED;
-use crate::sidecar::{Job, Origin, Sidecar};
+use crate::recognition::{Job, Origin, Sidecar};
+use crate::reserved_parameters::RESERVED;
 use crate::sidecars::Version;
 use crate::workload::{Container, Workload};
 

@@ -9,9 +9,9 @@ use super::{
     NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
     SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES, When,
 };
-use crate::flags::Setting;
+use crate::command_line::Setting;
 use crate::rbac::Scope;
-use crate::sidecar::{Job, Origin};
+use crate::recognition::{Job, Origin};
 
 /// The verbs that a controller needs to watch a resource. Both verbs are essential, because a
 /// controller of csi-identity is stuck if its watch fails.

@@ -14,9 +14,9 @@ use super::{
     Need, NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
     SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES, When,
 };
-use crate::flags::Setting;
+use crate::command_line::Setting;
 use crate::rbac::Scope;
-use crate::sidecar::Job;
+use crate::recognition::Job;
 use crate::sidecars::Version;
 
 /// The verbs that a client-go informer uses.
