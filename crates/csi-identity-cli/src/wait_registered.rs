@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use csi_identity::{State, Status, parse_duration};
+use csi_identity::{AgentStatus, RegistrationState, parse_duration};
 use humantime::format_duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -78,9 +78,9 @@ impl WaitRegisteredCommand {
     /// `csi-identity agent`.
     async fn query_agent(&self) -> anyhow::Result<RegistrationReport> {
         if let Some(file) = &self.state_file {
-            let status =
-                Status::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-            let registered = status.state == State::Registered;
+            let status = AgentStatus::read(file)
+                .with_context(|| format!("cannot read {}", file.display()))?;
+            let registered = status.state == RegistrationState::Registered;
             return Ok(RegistrationReport { registered, text: status.to_string() });
         }
         let Some(address) = &self.http_endpoint else {

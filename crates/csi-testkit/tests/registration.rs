@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use csi_identity::{Agent, AgentOptions, Plugin, State, Status};
+use csi_identity::{Agent, AgentOptions, AgentStatus, Plugin, RegistrationState};
 use csi_testkit::kubelet::{Fault as KubeletFault, Options};
 use csi_testkit::{FakePlugin, Fault, Node};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +22,7 @@ const PLUGIN: &str = "disk.acme.io";
 /// Dropping the value stops the agent.
 #[derive(Debug)]
 struct RunningAgent {
-    status: watch::Receiver<Status>,
+    status: watch::Receiver<AgentStatus>,
     _task: JoinSet<()>,
 }
 
@@ -37,7 +37,7 @@ impl RunningAgent {
 
     /// Waits up to 10 seconds until the driver's registration with the kubelet reaches this state,
     /// and returns the whole status.
-    async fn wait_for(&mut self, state: State) -> Status {
+    async fn wait_for(&mut self, state: RegistrationState) -> AgentStatus {
         let status = self.status.wait_for(|status| status.state == state);
         timeout(Duration::from_secs(10), status).await.unwrap().unwrap().clone()
     }
@@ -59,7 +59,7 @@ async fn every_supported_kubelet_version_registers_the_driver() {
     for version in ["1.20", "1.28", "1.29", "1.35", "1.37", "1.38"] {
         let (node, _plugin, mut agent) =
             start_node_driver_and_agent(|options| options.version = version.parse().unwrap()).await;
-        agent.wait_for(State::Registered).await;
+        agent.wait_for(RegistrationState::Registered).await;
         let driver = &node.kubelet().node().drivers[PLUGIN];
         assert_eq!((&*driver.node_id, driver.max_volumes), ("node-1", Some(16)));
         drop(agent);
@@ -70,26 +70,26 @@ async fn every_supported_kubelet_version_registers_the_driver() {
 #[tokio::test]
 async fn a_restarted_kubelet_registers_the_driver_again() {
     let (node, _plugin, mut agent) = start_node_driver_and_agent(|_| {}).await;
-    agent.wait_for(State::Registered).await;
+    agent.wait_for(RegistrationState::Registered).await;
     node.kubelet().restart();
     node.deregistered(PLUGIN).await.unwrap();
     node.registered(PLUGIN).await.unwrap();
-    assert_eq!(agent.status.borrow().state, State::Registered);
+    assert_eq!(agent.status.borrow().state, RegistrationState::Registered);
 }
 
 #[tokio::test]
 async fn a_driver_that_is_down_during_a_kubelet_restart_is_registered_when_the_driver_starts_again()
 {
     let (node, plugin, mut agent) = start_node_driver_and_agent(|_| {}).await;
-    agent.wait_for(State::Registered).await;
+    agent.wait_for(RegistrationState::Registered).await;
     plugin.stop().await;
     let down = agent.status.wait_for(|status| status.problem);
     assert_eq!(
         timeout(Duration::from_secs(10), down).await.unwrap().unwrap().state,
-        State::Registered
+        RegistrationState::Registered
     );
     node.kubelet().restart();
-    agent.wait_for(State::WaitingForPlugin).await;
+    agent.wait_for(RegistrationState::WaitingForPlugin).await;
     let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
     timeout(Duration::from_secs(3), node.registered(PLUGIN)).await.unwrap().unwrap();
 }
@@ -104,8 +104,8 @@ async fn registration_is_retried_and_succeeds_after_the_kubelet_has_refused_the_
             options.faults = vec![KubeletFault::RefuseFirst(2)];
         })
         .await;
-        agent.wait_for(State::Refused).await;
-        agent.wait_for(State::Registered).await;
+        agent.wait_for(RegistrationState::Refused).await;
+        agent.wait_for(RegistrationState::Registered).await;
         node.registered(PLUGIN).await.unwrap();
     }
 }
@@ -135,7 +135,7 @@ async fn a_driver_that_restarts_with_another_node_id_is_registered_with_the_new_
             }
         };
         timeout(Duration::from_secs(10), registered).await.unwrap();
-        agent.wait_for(State::Registered).await;
+        agent.wait_for(RegistrationState::Registered).await;
         running.shutdown().await;
     }
 }
@@ -144,11 +144,11 @@ async fn a_driver_that_restarts_with_another_node_id_is_registered_with_the_new_
 async fn a_second_registrar_for_the_same_driver_waits_and_takes_over_when_the_first_registrar_stops()
  {
     let (node, _plugin, mut first) = start_node_driver_and_agent(|_| {}).await;
-    first.wait_for(State::Registered).await;
+    first.wait_for(RegistrationState::Registered).await;
     let mut second = RunningAgent::start(&node).await;
-    second.wait_for(State::Blocked).await;
+    second.wait_for(RegistrationState::Blocked).await;
     drop(first);
-    second.wait_for(State::Registered).await;
+    second.wait_for(RegistrationState::Registered).await;
     node.registered(PLUGIN).await.unwrap();
 }
 
@@ -168,7 +168,7 @@ async fn a_driver_with_failing_or_invalid_responses_is_registered_with_the_kubel
         plugin.set_faults(&[fault]);
         let status = agent.status.wait_for(|status| status.reason.starts_with(reason));
         let status = timeout(Duration::from_secs(10), status).await.expect(reason).unwrap();
-        assert_eq!(status.state, State::WaitingForPlugin, "{fault:?}");
+        assert_eq!(status.state, RegistrationState::WaitingForPlugin, "{fault:?}");
     }
     plugin.set_faults(&[]);
     node.registered(PLUGIN).await.unwrap();
