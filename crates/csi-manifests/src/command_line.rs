@@ -27,7 +27,7 @@ pub enum Setting<'a> {
 
 /// The parsed flags of one container.
 #[derive(Clone, Debug, Default)]
-pub struct Flags {
+pub struct ContainerFlags {
     /// The flags with their values, in the order of the command line.
     pub values: Vec<Argument>,
     /// Whether the container may get flags that the manifests do not show, for example because a
@@ -65,7 +65,7 @@ impl<'a> Setting<'a> {
     }
 }
 
-impl Flags {
+impl ContainerFlags {
     /// Returns a value that stands for unknown flags. It is used for a container whose command line
     /// cannot be read from the manifests.
     pub fn hidden() -> Self {
@@ -78,7 +78,7 @@ impl Flags {
     /// manifests, such as a value from a ConfigMap. If that text could be the name of a flag, the
     /// values of all flags count as unknown.
     pub fn parse(arguments: &[String], syntax: Syntax) -> Self {
-        let (values, positional_words) = go::split(arguments, syntax);
+        let (values, positional_words) = go::split_command_line(arguments, syntax);
         let has_hidden_flag = values.iter().any(|flag| flag.name.contains(HIDDEN));
         let has_hidden_word = positional_words
             .iter()
@@ -101,11 +101,11 @@ impl Flags {
         if self.is_hidden {
             return Setting::Hidden;
         }
-        self.all(name).last().map_or(Setting::Absent, Setting::new)
+        self.all_values(name).last().map_or(Setting::Absent, Setting::new)
     }
 
     /// Returns the value of each occurrence of a flag. A flag without a value gives `true`.
-    pub fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
+    pub fn all_values<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
         self.values
             .iter()
             .filter(move |flag| flag.name == name)
@@ -113,8 +113,8 @@ impl Flags {
     }
 
     /// Returns the name and value of each feature gate that the flag `--feature-gates` sets.
-    pub fn gates(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.all("feature-gates")
+    pub fn feature_gates(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.all_values("feature-gates")
             .flat_map(|gates| gates.split(','))
             .map(|entry| entry.split_once('=').unwrap_or((entry, "")))
             .map(|(gate, value)| (gate.trim(), value.trim()))
@@ -123,13 +123,14 @@ impl Flags {
 
     /// Whether the arguments explicitly set this flag or feature gate.
     pub fn sets(&self, flag: &Flag) -> bool {
-        self.all(flag.name).next().is_some() || self.gates().any(|(gate, _)| gate == flag.name)
+        self.all_values(flag.name).next().is_some()
+            || self.feature_gates().any(|(gate, _)| gate == flag.name)
     }
 
     /// Returns the value of a Boolean flag, or `default` if the flag is absent.
     ///
     /// Returns `None` if the value is invalid, or if the manifests do not show the value.
-    pub fn switch(&self, name: &str, default: bool) -> Option<bool> {
+    pub fn bool_value(&self, name: &str, default: bool) -> Option<bool> {
         match self.get(name) {
             Setting::Absent => Some(default),
             Setting::Given(value) => boolean(value),
@@ -140,9 +141,9 @@ impl Flags {
     /// Returns whether a feature gate is on, or `default` if `--feature-gates` does not set it.
     ///
     /// Returns `None` if the value is invalid, or if the manifests do not show the value.
-    pub fn gate(&self, name: &str, default: bool) -> Option<bool> {
+    pub fn gate_is_on(&self, name: &str, default: bool) -> Option<bool> {
         let mut is_on = if self.is_hidden { None } else { Some(default) };
-        for (gate, value) in self.gates() {
+        for (gate, value) in self.feature_gates() {
             if gate == name {
                 is_on = boolean(value);
             } else if gate.contains(HIDDEN) || gate.starts_with("All") {
@@ -160,7 +161,11 @@ impl Flags {
 /// A reference to an undefined variable stays unchanged, unless the container has `envFrom`, which
 /// may define the variable. The reference then becomes [`HIDDEN`], the placeholder for an unknown
 /// value.
-pub fn expand(text: &str, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
+pub fn expand_variables(
+    text: &str,
+    variables: &BTreeMap<&str, String>,
+    has_env_from: bool,
+) -> String {
     // The size is limited, because the values grow exponentially if each variable refers several
     // times to the previous variable.
     const MAX_EXPANDED_BYTES: usize = 128 << 10;
@@ -195,15 +200,15 @@ mod tests {
 
     use super::*;
 
-    fn parse_line(line: &str, syntax: Syntax) -> Flags {
+    fn parse_line(line: &str, syntax: Syntax) -> ContainerFlags {
         let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
-        Flags::parse(&arguments, syntax)
+        ContainerFlags::parse(&arguments, syntax)
     }
 
     #[test]
     fn a_boolean_sidecar_flag_does_not_take_the_next_argument_as_its_value() {
         let line = "--leader-election false --csi-address=/csi/csi.sock";
-        assert_eq!(parse_line(line, Syntax::Go).switch("leader-election", false), Some(true));
+        assert_eq!(parse_line(line, Syntax::Go).bool_value("leader-election", false), Some(true));
         assert_eq!(parse_line(line, Syntax::Go).get("csi-address"), Setting::Absent);
         assert_eq!(
             parse_line(line, Syntax::Gnu).get("csi-address"),
@@ -222,7 +227,11 @@ mod tests {
             ("--feature-gates=AllBeta=false", None),
             ("\0", None),
         ] {
-            assert_eq!(parse_line(line, Syntax::Go).gate("Topology", true), expected, "{line}");
+            assert_eq!(
+                parse_line(line, Syntax::Go).gate_is_on("Topology", true),
+                expected,
+                "{line}"
+            );
         }
     }
 
@@ -232,9 +241,9 @@ mod tests {
         for (text, expected) in
             [("$(A)/$(A)", "x/x"), ("$$(A)", "$(A)"), ("$(B)", "$(B)"), ("$A $(A", "$A $(A")]
         {
-            assert_eq!(expand(text, &variables, false), expected);
+            assert_eq!(expand_variables(text, &variables, false), expected);
         }
-        assert_eq!(expand("$(A)$(B)", &variables, true), format!("x{HIDDEN}"));
+        assert_eq!(expand_variables("$(A)$(B)", &variables, true), format!("x{HIDDEN}"));
     }
 
     proptest! {
@@ -258,7 +267,7 @@ mod tests {
         #[test]
         fn doubling_each_dollar_sign_in_a_container_argument_prevents_variable_expansion(text in "[$()Aé]{0,12}") {
             let variables = BTreeMap::from([("A", "x".to_owned())]);
-            prop_assert_eq!(expand(&text.replace('$', "$$"), &variables, true), text);
+            prop_assert_eq!(expand_variables(&text.replace('$', "$$"), &variables, true), text);
         }
     }
 }

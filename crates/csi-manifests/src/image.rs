@@ -42,7 +42,7 @@ impl<'a> Image<'a> {
     /// Returns which CSI sidecar this image is, even if the image name has an added prefix or a
     /// platform suffix, as in `mirrored-sig-storage-csi-resizer-arm64`. Returns `None` for other
     /// images.
-    pub fn renamed_job(&self) -> Option<Job> {
+    pub fn job_of_mirrored_name(&self) -> Option<Job> {
         let platforms =
             ["amd64", "arm", "aarch64", "ppc64", "s390x", "linux", "rhel", "ubi", "fips"];
         let is_platform = |word: &str| platforms.iter().any(|platform| word.starts_with(platform));
@@ -71,7 +71,7 @@ impl<'a> Image<'a> {
     }
 
     /// Whether the name and tag show that this is an image of csi-identity.
-    pub fn is_ours(&self) -> bool {
+    pub fn is_csi_identity(&self) -> bool {
         self.name.ends_with("csi-identity")
             || (self.repository.contains("csi-identity") && !self.has_upstream_tag())
             || (job_named(self.name).is_some() && self.tag.starts_with("0."))
@@ -133,7 +133,10 @@ mod tests {
             let (major, minor, patch) = version;
             let reference = format!("{registry}csi-resizer{platform}:v{major}.{minor}.{patch}{suffix}");
             let image = Image::parse(&reference);
-            prop_assert_eq!((image.renamed_job(), image.version()), (Some(Job::Resizer), Some(version)));
+            prop_assert_eq!(
+                (image.job_of_mirrored_name(), image.version()),
+                (Some(Job::Resizer), Some(version))
+            );
         }
     }
 }

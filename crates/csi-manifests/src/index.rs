@@ -9,7 +9,7 @@ use crate::objects::{entries, is_exported, name, namespace, text};
 
 /// Lookup tables for the Kubernetes objects in the manifests.
 #[derive(Debug, Default)]
-pub struct Index<'a> {
+pub struct ObjectIndex<'a> {
     /// All Kubernetes objects in the manifests, including the objects that are left out of the
     /// index.
     pub all: &'a [Value],
@@ -22,7 +22,7 @@ pub struct Index<'a> {
     pub unbound_roles: Vec<&'a Value>,
 }
 
-impl<'a> Index<'a> {
+impl<'a> ObjectIndex<'a> {
     /// Indexes the objects for which `should_index` returns true.
     pub fn new(all: &'a [Value], should_index: impl Fn(&Value) -> bool) -> Self {
         let mut index = Self { all, ..Self::default() };
@@ -48,7 +48,7 @@ impl<'a> Index<'a> {
     }
 
     /// Whether the index contains an object of this kind.
-    pub fn has(&self, kind: &str) -> bool {
+    pub fn has_kind(&self, kind: &str) -> bool {
         self.by_kind.contains_key(kind)
     }
 
@@ -64,7 +64,7 @@ impl<'a> Index<'a> {
     ///
     /// If `wanted_namespace` is `None`, any namespace matches. An object without a namespace always
     /// matches.
-    pub fn named(
+    pub fn find(
         &self,
         kind: &str,
         name: &str,
@@ -72,7 +72,7 @@ impl<'a> Index<'a> {
     ) -> impl Iterator<Item = &'a Value> {
         let with_name = self.by_name.get(name).into_iter().flatten().copied();
         with_name.filter(move |object| {
-            object["kind"] == kind && may_be_equal(namespace(object), wanted_namespace)
+            object["kind"] == kind && namespaces_may_match(namespace(object), wanted_namespace)
         })
     }
 
@@ -99,7 +99,7 @@ impl<'a> Index<'a> {
         let role_kind = text(&binding["roleRef"]["kind"]);
         let role_name = text(&binding["roleRef"]["name"]);
         let role_namespace = if role_kind == "Role" { namespace(binding) } else { None };
-        self.named(role_kind, role_name, role_namespace)
+        self.find(role_kind, role_name, role_namespace)
     }
 
     fn find_unbound_roles(&self) -> Vec<&'a Value> {
@@ -114,6 +114,6 @@ impl<'a> Index<'a> {
 
 /// Whether two namespaces may be the same. `None` stands for a namespace that is chosen at
 /// installation, so it may equal any namespace.
-pub fn may_be_equal(left: Option<&str>, right: Option<&str>) -> bool {
+pub fn namespaces_may_match(left: Option<&str>, right: Option<&str>) -> bool {
     left.is_none() || right.is_none() || left == right
 }

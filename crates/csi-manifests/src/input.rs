@@ -1,7 +1,7 @@
 //! Collects the objects in the user's files, and remembers the file and line of each object.
 //!
 //! The module also records YAML that has no effect, such as the first value of a repeated key, or
-//! an object that a later object with the same name replaces. Each such case is a [`Loss`].
+//! an object that a later object with the same name replaces. Each such case is an [`IgnoredYaml`].
 
 use std::collections::HashMap;
 use std::{io, ptr};
@@ -9,18 +9,18 @@ use std::{io, ptr};
 use serde_json::Value;
 
 use crate::Location;
-use crate::objects::{self, entries, label, name, namespace};
+use crate::objects::{self, entries, kind_and_name, name, namespace};
 use crate::yaml_outline::{OutlineNode, RepeatedKey, parse_outline};
 
 /// The Kubernetes objects of all files that were read, with the location of each object.
 #[derive(Clone, Default)]
-pub struct Input {
+pub struct ManifestFiles {
     /// The objects in the order of the files. A later definition of an object replaces the earlier
     /// definition in place.
     pub objects: Vec<Value>,
     /// The places in the files where YAML is ignored or overwritten, such as the first value of a
     /// repeated key.
-    pub losses: Vec<Loss>,
+    pub ignored_yaml: Vec<IgnoredYaml>,
     /// The position in the files of each Kubernetes object, in the same order as the field
     /// `objects`.
     sources: Vec<ObjectSource>,
@@ -32,7 +32,7 @@ pub struct Input {
 /// A place in the manifests where YAML is ignored or overwritten, such as the first value of a
 /// repeated key.
 #[derive(Clone, Debug)]
-pub struct Loss {
+pub struct IgnoredYaml {
     /// The identifier that a user passes to `csi-identity verify --skip` to ignore this problem,
     /// such as `Deployment/csi/replicas`.
     pub case: String,
@@ -58,7 +58,8 @@ struct SourceDocument {
 /// The position at which an object is written in the input.
 #[derive(Clone)]
 struct ObjectSource {
-    /// The index of the YAML document that contains the Kubernetes object, in `Input::documents`.
+    /// The index of the YAML document that contains the Kubernetes object, in
+    /// `ManifestFiles::documents`.
     document_index: usize,
     /// The index of the top-level YAML map that contains the Kubernetes object. It is usually 0,
     /// but the text of one document has several top-level maps if YAML's end marker `...` separates
@@ -70,7 +71,7 @@ struct ObjectSource {
     location: Location,
 }
 
-impl Input {
+impl ManifestFiles {
     /// Adds the objects of one YAML or JSON file, except for CustomResourceDefinitions.
     ///
     /// # Errors
@@ -79,13 +80,13 @@ impl Input {
     /// object of the file is added in that case.
     pub fn read(&mut self, file_name: Option<&str>, text: &str) -> io::Result<()> {
         let mut parsed_documents = Vec::new();
-        for (lines_before, text) in objects::split(text.trim_start_matches('\u{feff}')) {
+        for (lines_before, text) in objects::split_documents(text.trim_start_matches('\u{feff}')) {
             // A CRD with a second `kind` is parsed, because it may hide another object.
             let kind_lines = text.lines().filter(|line| line.starts_with("kind:"));
             if objects::is_crd(&text) && kind_lines.count() == 1 {
                 continue;
             }
-            let values = objects::parse(&text, lines_before);
+            let values = objects::parse_documents(&text, lines_before);
             // This check comes before the syntax error, because its message is more helpful.
             objects::reject_unrendered(&text, values.as_deref().ok())?;
             let values = values?;
@@ -138,11 +139,12 @@ impl Input {
         let empty_node = OutlineNode::default();
         for (root_index, mut root) in values.into_iter().filter(Value::is_object).enumerate() {
             let root_node = roots.get(root_index).unwrap_or(&empty_node);
-            let items: Vec<_> = objects::items(&mut root).iter_mut().map(Value::take).collect();
+            let items: Vec<_> =
+                objects::objects_in_document(&mut root).iter_mut().map(Value::take).collect();
             // A single object is its own item, so taking the items has left null in its place.
             let is_list = !root.is_null();
             if is_list {
-                self.record_losses_in_node(document, "List", root_node, "");
+                self.record_ignored_yaml_in_node(document, "List", root_node, "");
             }
             for (index, mut object) in items.into_iter().enumerate() {
                 inherit_type_from_list(&mut object, &root);
@@ -150,7 +152,7 @@ impl Input {
                     if is_list { vec!["items".to_owned(), index.to_string()] } else { Vec::new() };
                 let node = root_node.descend(&path);
                 if object["kind"].is_string() {
-                    self.record_losses_in_tree(document, &label(&object), node, "");
+                    self.record_ignored_yaml_in_tree(document, &kind_and_name(&object), node, "");
                 }
                 let location = document.locate(node.identifying_field(), true);
                 let source = ObjectSource { document_index, root_index, path, location };
@@ -165,7 +167,7 @@ impl Input {
     /// An object without a kind is ignored. A workload is ignored too if it looks like a patch of
     /// an earlier workload, because its containers lack images.
     fn add_object(&mut self, object: Value, source: ObjectSource) {
-        let new_loss = |case, message, is_override| Loss {
+        let new_entry = |case, message, is_override| IgnoredYaml {
             case,
             message,
             location: source.location.clone(),
@@ -175,12 +177,12 @@ impl Input {
         if !object["kind"].is_string() {
             if !name.is_empty() {
                 let message = format!("the object {name} has no kind");
-                self.losses.push(new_loss(name.to_owned(), message, false));
+                self.ignored_yaml.push(new_entry(name.to_owned(), message, false));
             }
             return;
         }
 
-        let key = (label(&object), namespace(&object).map(str::to_owned));
+        let key = (kind_and_name(&object), namespace(&object).map(str::to_owned));
         let index = *self.object_indexes.entry(key).or_insert(self.objects.len());
         let is_new = index == self.objects.len();
         if name.is_empty() || is_new {
@@ -192,18 +194,22 @@ impl Input {
         let earlier = &self.objects[index];
         let is_patch = all_containers_have_images(earlier) && !all_containers_have_images(&object);
         if is_patch {
-            let message =
-                format!("{} is only a patch here, which verify does not apply", label(&object));
-            self.losses.push(new_loss(label(&object), message, true));
+            let message = format!(
+                "{} is only a patch here, which verify does not apply",
+                kind_and_name(&object)
+            );
+            self.ignored_yaml.push(new_entry(kind_and_name(&object), message, true));
             return;
         }
         // A Helm hook may redefine an object, because Helm applies each hook at its own time.
         let is_helm_hook = !object["metadata"]["annotations"]["helm.sh/hook"].is_null();
         if *earlier != object && !is_helm_hook {
             let earlier_location = &self.sources[index].location;
-            let message =
-                format!("{} replaces a different definition at {earlier_location}", label(&object));
-            self.losses.push(new_loss(label(&object), message, true));
+            let message = format!(
+                "{} replaces a different definition at {earlier_location}",
+                kind_and_name(&object)
+            );
+            self.ignored_yaml.push(new_entry(kind_and_name(&object), message, true));
         }
         self.objects[index] = object;
         self.sources[index] = source;
@@ -214,7 +220,7 @@ impl Input {
     ///
     /// `field` is the key of the node, or the key of the list that contains the node. `field` is
     /// empty for the top level of a Kubernetes object.
-    fn record_losses_in_tree(
+    fn record_ignored_yaml_in_tree(
         &mut self,
         document: &SourceDocument,
         object_label: &str,
@@ -228,16 +234,16 @@ impl Input {
         if is_inside_secret || has_labels {
             return;
         }
-        self.record_losses_in_node(document, object_label, node, field);
+        self.record_ignored_yaml_in_node(document, object_label, node, field);
         for child in node.children.iter().filter(|child| !child.children.is_empty()) {
             let child_field = child.key.as_deref().unwrap_or(field);
-            self.record_losses_in_tree(document, object_label, child, child_field);
+            self.record_ignored_yaml_in_tree(document, object_label, child, child_field);
         }
     }
 
     /// Records a problem for each repeated key and each indentation with a special Unicode space,
     /// among the direct children of a YAML node.
-    fn record_losses_in_node(
+    fn record_ignored_yaml_in_node(
         &mut self,
         document: &SourceDocument,
         object_label: &str,
@@ -249,7 +255,7 @@ impl Input {
             let separator_hint = missing_separator_hint(node, field, key);
             let hint = separator_hint.unwrap_or("");
             let line = document.lines_before + earlier.line;
-            self.losses.push(Loss {
+            self.ignored_yaml.push(IgnoredYaml {
                 case: format!("{object_label}/{key}"),
                 message: format!(
                     "{object_label} repeats the key {key}, so the value in line {line} is lost{hint}"
@@ -268,7 +274,7 @@ impl Input {
             child.key.as_ref().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
         };
         if let Some(child) = node.children.iter().find(is_wrongly_indented) {
-            self.losses.push(Loss {
+            self.ignored_yaml.push(IgnoredYaml {
                 case: format!("{object_label}/indentation"),
                 message: format!("{object_label} is indented with a no-break or full-width space"),
                 location: document.locate(child, false),

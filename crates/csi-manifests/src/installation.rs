@@ -17,40 +17,40 @@ use std::ptr;
 
 use serde_json::Value;
 
-use crate::index::Index;
-use crate::input::Loss;
+use crate::index::ObjectIndex;
+use crate::input::IgnoredYaml;
 use crate::objects::{entries, is_exported, name, of_kind, text};
-use crate::paths::Place;
+use crate::paths::PathLocation;
 use crate::recognition::{CONTROLLERS, Job, Sidecar};
-use crate::running_driver::{Declared, RunningDriver};
+use crate::running_driver::{DriverCapabilities, RunningDriver};
 use crate::workload::{Container, Workload};
 
 /// A function that validates arguments of the `csi-identity` binary, and returns the reason if they
 /// are invalid. The `bool` says whether the arguments are the complete command line.
-pub type Parser = fn(&[String], bool) -> Result<(), String>;
+pub type ArgumentValidator = fn(&[String], bool) -> Result<(), String>;
 
 /// The Kubernetes objects, workloads and CSI drivers in the manifests. The commands
 /// `csi-identity verify` and `csi-identity switch` inspect them.
 #[derive(Debug)]
 pub struct Installation<'a> {
     /// All Kubernetes objects in the manifests.
-    pub objects: Index<'a>,
+    pub objects: ObjectIndex<'a>,
     /// The places in the manifests where YAML is ignored or overwritten, such as the first value of
     /// a repeated key.
-    pub losses: &'a [Loss],
+    pub ignored_yaml: &'a [IgnoredYaml],
     /// The function that validates the command-line arguments of csi-identity containers, or `None`
     /// to skip that validation.
-    pub parser: Option<Parser>,
+    pub parser: Option<ArgumentValidator>,
     /// A cache of all paths, on the host or in volumes, at which a driver may create its CSI
     /// socket. The first check of `csi-identity verify` that needs the paths computes them.
-    pub sockets: OnceCell<HashSet<Place>>,
+    pub socket_locations: OnceCell<HashSet<PathLocation>>,
     /// The workloads that have a CSI sidecar.
     pub workloads: Vec<Workload<'a>>,
     /// The workloads that have no CSI sidecar. One of them may still run a driver whose CSI socket
     /// is on the host.
     pub other_workloads: Vec<Workload<'a>>,
     /// The name and capabilities of the running driver that the manifests are compared with.
-    pub running: Declared<'a>,
+    pub running: DriverCapabilities<'a>,
     driver_names: Vec<&'a str>,
     /// The CSIDriver objects, StorageClasses and other classes, by the name of their driver.
     objects_by_driver: HashMap<&'a str, Vec<&'a Value>>,
@@ -71,14 +71,14 @@ pub struct Driver<'a> {
     pub object: Option<&'a Value>,
     /// The capabilities that the driver declares over CSI. They are known only if a running
     /// instance of this driver was queried.
-    pub declared: Declared<'a>,
+    pub capabilities: DriverCapabilities<'a>,
     installation: &'a Installation<'a>,
 }
 
 impl<'a> Installation<'a> {
     /// Finds the workloads and drivers among the objects, and assigns each workload to its driver.
     pub fn new(objects: &'a [Value], running: Option<&'a dyn RunningDriver>) -> Self {
-        let running = Declared(running);
+        let running = DriverCapabilities(running);
         let (workloads, other_workloads): (Vec<_>, _) = Workload::all(objects)
             .into_iter()
             .partition(|workload| workload.sidecars().any(|(_, sidecar)| !sidecar.jobs.is_empty()));
@@ -101,10 +101,10 @@ impl<'a> Installation<'a> {
         }
 
         Self {
-            objects: Index::new(objects, |_| true),
-            losses: &[],
+            objects: ObjectIndex::new(objects, |_| true),
+            ignored_yaml: &[],
             parser: None,
-            sockets: OnceCell::new(),
+            socket_locations: OnceCell::new(),
             workloads,
             other_workloads,
             running,
@@ -119,18 +119,19 @@ impl<'a> Installation<'a> {
     ///
     /// A pod without sidecars counts if the manifests have a CSIDriver and the pod mentions the
     /// kubelet's `plugins_registry`, because a driver can register itself.
-    pub fn has_pod(&self) -> bool {
+    pub fn has_driver_pod(&self) -> bool {
         let registers_itself =
-            |workload: &Workload<'_>| workload.mentioned().contains("plugins_registry");
+            |workload: &Workload<'_>| workload.mentioned_words().contains("plugins_registry");
         !self.workloads.is_empty()
-            || (self.objects.has("CSIDriver") && self.other_workloads.iter().any(registers_itself))
+            || (self.objects.has_kind("CSIDriver")
+                && self.other_workloads.iter().any(registers_itself))
     }
 
     /// Returns the workloads that were probably installed together with a CSI driver.
     ///
     /// The result has all workloads with CSI sidecars. It has the other workloads too, unless they
     /// come from `kubectl get`, whose output also contains unrelated software.
-    pub fn own_workloads(&self) -> impl Iterator<Item = &Workload<'a>> {
+    pub fn deployed_workloads(&self) -> impl Iterator<Item = &Workload<'a>> {
         let without_sidecars =
             self.other_workloads.iter().filter(|workload| !is_exported(workload.object));
         self.workloads.iter().chain(without_sidecars)
@@ -158,7 +159,12 @@ impl<'a> Installation<'a> {
     pub fn driver_of(&'a self, workload: &Workload<'_>) -> Driver<'a> {
         match self.driver_by_workload.get(&ptr::from_ref(workload.object)) {
             Some(name) => self.driver_named(name),
-            None => Driver { name: "", object: None, declared: Declared(None), installation: self },
+            None => Driver {
+                name: "",
+                object: None,
+                capabilities: DriverCapabilities(None),
+                installation: self,
+            },
         }
     }
 
@@ -177,14 +183,14 @@ impl<'a> Installation<'a> {
     fn driver_named(&'a self, name: &'a str) -> Driver<'a> {
         let object = self.objects_of(name, "CSIDriver").next();
         let is_running = self.running.name() == Some(name);
-        let declared = if is_running { self.running } else { Declared(None) };
-        Driver { name, object, declared, installation: self }
+        let capabilities = if is_running { self.running } else { DriverCapabilities(None) };
+        Driver { name, object, capabilities, installation: self }
     }
 }
 
 impl<'a> Driver<'a> {
     /// Returns a field in the `spec` of the CSIDriver, or null if the field or object is missing.
-    pub fn spec(self, field: &str) -> &'a Value {
+    pub fn spec_field(self, field: &str) -> &'a Value {
         self.object.map_or(&Value::Null, |object| &object["spec"][field])
     }
 
@@ -212,18 +218,20 @@ impl<'a> Driver<'a> {
 
     /// Whether the CSIDriver allows only ephemeral inline volumes, and no PVs.
     pub fn has_only_inline_volumes(self) -> bool {
-        let modes = entries(self.spec("volumeLifecycleModes"));
+        let modes = entries(self.spec_field("volumeLifecycleModes"));
         !modes.is_empty() && modes.iter().all(|mode| mode == "Ephemeral")
     }
 
     /// Returns the driver's containers that have the role `job`, such as the provisioner, each with
     /// its workload. Workloads whose driver is unknown are not searched.
-    pub fn doing(
+    pub fn containers_with_job(
         self,
         job: Job,
     ) -> impl Iterator<Item = (&'a Workload<'a>, &'a Container<'a>, &'a Sidecar)> {
         self.workloads().flat_map(move |workload| {
-            workload.doing(job).map(move |(container, sidecar)| (workload, container, sidecar))
+            workload
+                .containers_with_job(job)
+                .map(move |(container, sidecar)| (workload, container, sidecar))
         })
     }
 
@@ -233,17 +241,23 @@ impl<'a> Driver<'a> {
     ///
     /// Returns the reason if no container was found, but the manifests cannot prove that the driver
     /// lacks the container.
-    pub fn has(self, job: Job) -> Result<bool, String> {
-        if self.doing(job).next().is_some() {
+    pub fn has_job(self, job: Job) -> Result<bool, String> {
+        if self.containers_with_job(job).next().is_some() {
             return Ok(true);
         }
         for workload in self.installation.workloads_of(None) {
-            if workload.doing(job).next().is_some() {
-                return Err(format!("the manifests do not show the driver of {}", workload.label));
+            if workload.containers_with_job(job).next().is_some() {
+                return Err(format!(
+                    "the manifests do not show the driver of {}",
+                    workload.kind_and_name
+                ));
             }
         }
         // If the driver has no controller at all, its controller pod is probably in another file.
-        if CONTROLLERS.into_iter().any(|controller| self.doing(controller).next().is_some()) {
+        if CONTROLLERS
+            .into_iter()
+            .any(|controller| self.containers_with_job(controller).next().is_some())
+        {
             Ok(false)
         } else {
             Err(format!("the manifests have no controller of {}", self.name))
@@ -259,12 +273,12 @@ impl<'a> Driver<'a> {
 fn find_driver_names<'a>(
     objects: &'a [Value],
     workloads: &[Workload<'_>],
-    running: Declared<'a>,
+    running: DriverCapabilities<'a>,
 ) -> Vec<&'a str> {
     let mut names: Vec<_> = of_kind(objects, "CSIDriver").map(name).collect();
     let mut known_names: HashSet<_> = names.iter().copied().collect();
     let mentioned_words: HashSet<_> =
-        workloads.iter().flat_map(Workload::mentioned).map(String::as_str).collect();
+        workloads.iter().flat_map(Workload::mentioned_words).map(String::as_str).collect();
     let provisioners = of_kind(objects, "StorageClass").map(|class| text(&class["provisioner"]));
     for candidate in provisioners.chain(running.name()) {
         let is_deployed = !candidate.is_empty() && mentioned_words.contains(candidate);
@@ -293,7 +307,7 @@ fn drivers_of_each_workload<'a>(
     let known_names: HashSet<&'a str> = driver_names.iter().copied().collect();
     let mut drivers_per_workload: Vec<Vec<&'a str>> = Vec::new();
     for workload in workloads {
-        let words = workload.mentioned().iter();
+        let words = workload.mentioned_words().iter();
         let mentioned_drivers = words.filter_map(|word| known_names.get(word.as_str()));
         drivers_per_workload.push(mentioned_drivers.copied().collect());
     }
@@ -302,7 +316,7 @@ fn drivers_of_each_workload<'a>(
     // node pods, which mention the name.
     let mut drivers_by_image = HashMap::<_, BTreeSet<&'a str>>::new();
     for (workload, drivers) in workloads.iter().zip(&drivers_per_workload) {
-        for container in workload.drivers() {
+        for container in workload.driver_candidates() {
             drivers_by_image.entry(container.image).or_default().extend(drivers);
         }
     }
@@ -312,7 +326,7 @@ fn drivers_of_each_workload<'a>(
         }
         // Two names for each image are enough to show that the driver is ambiguous.
         let drivers_with_same_image: BTreeSet<_> = workload
-            .drivers()
+            .driver_candidates()
             .flat_map(|container| drivers_by_image[&container.image].iter().take(2))
             .collect();
         if drivers_with_same_image.len() == 1 {

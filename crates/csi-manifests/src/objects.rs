@@ -14,25 +14,25 @@ use serde_saphyr::{DuplicateKeyPolicy, Error};
 /// # Errors
 ///
 /// Fails if the text is neither YAML nor JSON.
-pub fn read(text: &str) -> io::Result<Vec<Value>> {
+pub fn parse_objects(text: &str) -> io::Result<Vec<Value>> {
     let mut documents = Vec::new();
-    for (lines_before, part) in split(text) {
-        documents.extend(parse(&part, lines_before)?);
+    for (lines_before, part) in split_documents(text) {
+        documents.extend(parse_documents(&part, lines_before)?);
     }
-    let objects = documents.iter_mut().flat_map(items).map(Value::take);
+    let objects = documents.iter_mut().flat_map(objects_in_document).map(Value::take);
     Ok(objects.filter(|object| !object.is_null()).collect())
 }
 
 /// Splits a file into its documents: before each `---`, or between consecutive JSON objects.
 ///
 /// Each entry of the result has the number of lines before a document, and the document's text.
-pub fn split(file: &str) -> Vec<(usize, String)> {
+pub fn split_documents(file: &str) -> Vec<(usize, String)> {
     if let Some(objects) = split_json_stream(file) {
         return objects;
     }
     // A directive such as %YAML belongs to the document that starts after the directive.
     let is_same_document =
-        |line: &&str, next_line: &&str| !is_marker(next_line) || line.starts_with('%');
+        |line: &&str, next_line: &&str| !is_document_marker(next_line) || line.starts_with('%');
     let lines: Vec<_> = file.split_inclusive('\n').collect();
     let mut documents = Vec::new();
     let mut lines_before = 0;
@@ -66,13 +66,13 @@ fn split_json_stream(file: &str) -> Option<Vec<(usize, String)>> {
 }
 
 /// Whether a line starts with the YAML document marker `---`.
-pub fn is_marker(line: &str) -> bool {
+pub fn is_document_marker(line: &str) -> bool {
     let Some(rest) = line.strip_prefix("---") else { return false };
     rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n'])
 }
 
 /// Returns the objects in a document: the items of a List, or else the document itself.
-pub fn items(document: &mut Value) -> &mut [Value] {
+pub fn objects_in_document(document: &mut Value) -> &mut [Value] {
     let may_be_list = document["kind"].as_str().is_none_or(|kind| kind.ends_with("List"));
     if !may_be_list || !document["items"].is_array() {
         return std::slice::from_mut(document);
@@ -88,7 +88,7 @@ pub fn items(document: &mut Value) -> &mut [Value] {
 ///
 /// Fails if the text is neither YAML nor JSON. The message has the line number in the file, but
 /// does not quote the line.
-pub fn parse(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
+pub fn parse_documents(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
     let options = yaml_options();
     let mut text = Cow::Borrowed(text.trim_start_matches('\u{feff}'));
     loop {
@@ -143,7 +143,7 @@ fn syntax_error(text: &str, error: &Error, lines_before: usize) -> io::Error {
         }
         None => String::new(),
     };
-    invalid(format!("invalid YAML{details}"))
+    invalid_data(format!("invalid YAML{details}"))
 }
 
 /// Returns a hint if a syntax error may come from a character that looks like a space or a colon,
@@ -184,7 +184,7 @@ pub fn is_crd(document: &str) -> bool {
 /// Fails for a Helm template or a kustomization, and names the command that renders the text.
 pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
     if objects.unwrap_or_default().iter().any(is_kustomization) {
-        return Err(invalid(
+        return Err(invalid_data(
             "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`",
         ));
     }
@@ -194,7 +194,7 @@ pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()
         None => template_actions.iter().any(|action| text.contains(action)),
     };
     if is_template {
-        return Err(invalid(
+        return Err(invalid_data(
             "expected Kubernetes objects, got a Helm template; render it with `helm template`",
         ));
     }
@@ -216,7 +216,7 @@ fn is_kustomization(document: &Value) -> bool {
 }
 
 /// Returns an I/O error of the kind `InvalidData` with this message.
-pub fn invalid(reason: impl Into<String>) -> io::Error {
+pub fn invalid_data(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
@@ -249,7 +249,7 @@ pub fn is_exported(object: &Value) -> bool {
 }
 
 /// Returns the kind and name of an object for messages, such as `Deployment/csi-controller`.
-pub fn label(object: &Value) -> String {
+pub fn kind_and_name(object: &Value) -> String {
     format!("{}/{}", text(&object["kind"]), name(object))
 }
 

@@ -12,7 +12,7 @@ use crate::workload::{Container, Workload};
 
 /// The storage behind a path in a container: the host, a volume, or the container itself.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Place {
+pub enum PathLocation {
     /// The path is in the container's own filesystem, and not in a volume.
     Container,
     /// The path is in a hostPath volume. The field is the corresponding path on the host.
@@ -27,16 +27,16 @@ pub enum Place {
 
 /// One entry of a container's `volumeMounts`, with the storage behind the mount.
 #[derive(Debug)]
-pub struct Mount<'a> {
+pub struct VolumeMount<'a> {
     /// The entry of `volumeMounts` as the manifest has it.
     pub spec: &'a Value,
     /// The normalized `mountPath` in the container.
     pub path: PathBuf,
     /// The directory on the host or in a volume that is mounted into the container.
-    pub source: Place,
+    pub source: PathLocation,
 }
 
-impl Place {
+impl PathLocation {
     /// Whether `other` is this directory, or a path below this directory.
     ///
     /// Only paths on the host and paths in the same emptyDir can contain each other.
@@ -51,7 +51,7 @@ impl Place {
     }
 }
 
-impl Mount<'_> {
+impl VolumeMount<'_> {
     /// Whether the mount has `mountPropagation: Bidirectional`.
     pub fn is_bidirectional(&self) -> bool {
         self.spec["mountPropagation"] == "Bidirectional"
@@ -59,40 +59,44 @@ impl Mount<'_> {
 }
 
 /// Returns the volume mounts of a container.
-pub fn mounts<'a>(workload: &Workload<'a>, container: &Container<'a>) -> Vec<Mount<'a>> {
+pub fn mounts<'a>(workload: &Workload<'a>, container: &Container<'a>) -> Vec<VolumeMount<'a>> {
     entries(&container.spec["volumeMounts"])
         .iter()
-        .map(|spec| Mount {
+        .map(|spec| VolumeMount {
             spec,
-            path: clean(text(&spec["mountPath"])),
+            path: normalize_path(text(&spec["mountPath"])),
             source: mount_source(workload, spec),
         })
         .collect()
 }
 
 /// Returns the directory on the host or in a volume that an entry of `volumeMounts` refers to.
-fn mount_source(workload: &Workload<'_>, mount: &Value) -> Place {
+fn mount_source(workload: &Workload<'_>, mount: &Value) -> PathLocation {
     if mount["subPathExpr"].is_string() {
-        return Place::Unknown;
+        return PathLocation::Unknown;
     }
-    let volumes = entries(&workload.pod["volumes"]);
+    let volumes = entries(&workload.pod_spec["volumes"]);
     let Some(volume) = volumes.iter().find(|volume| volume["name"] == mount["name"]) else {
-        return Place::Unknown;
+        return PathLocation::Unknown;
     };
     let sub_path = text(&mount["subPath"]);
     if let Some(host_path) = volume["hostPath"]["path"].as_str() {
-        Place::Host(clean(&format!("{host_path}/{sub_path}")))
+        PathLocation::Host(normalize_path(&format!("{host_path}/{sub_path}")))
     } else if volume.get("emptyDir").is_some() {
-        Place::EmptyDir(text(&mount["name"]).to_owned(), clean(sub_path))
+        PathLocation::EmptyDir(text(&mount["name"]).to_owned(), normalize_path(sub_path))
     } else {
-        Place::Unknown
+        PathLocation::Unknown
     }
 }
 
 /// Resolves a path in a container to its location on the host or in a volume.
 ///
 /// If several mounts contain the path, the innermost mount applies.
-pub fn locate<'a>(workload: &Workload<'a>, container: &Container<'a>, path: &Path) -> Place {
+pub fn resolve_path<'a>(
+    workload: &Workload<'a>,
+    container: &Container<'a>,
+    path: &Path,
+) -> PathLocation {
     let mounts = mounts(workload, container);
     let innermost_mount = mounts
         .iter()
@@ -101,11 +105,14 @@ pub fn locate<'a>(workload: &Workload<'a>, container: &Container<'a>, path: &Pat
             Some((mount, relative_path))
         })
         .min_by_key(|(_, relative_path)| relative_path.components().count());
-    let Some((mount, relative_path)) = innermost_mount else { return Place::Container };
-    let path_below = |directory: &Path| clean(&directory.join(relative_path).to_string_lossy());
+    let Some((mount, relative_path)) = innermost_mount else { return PathLocation::Container };
+    let path_below =
+        |directory: &Path| normalize_path(&directory.join(relative_path).to_string_lossy());
     match &mount.source {
-        Place::Host(directory) => Place::Host(path_below(directory)),
-        Place::EmptyDir(name, directory) => Place::EmptyDir(name.clone(), path_below(directory)),
+        PathLocation::Host(directory) => PathLocation::Host(path_below(directory)),
+        PathLocation::EmptyDir(name, directory) => {
+            PathLocation::EmptyDir(name.clone(), path_below(directory))
+        }
         other => other.clone(),
     }
 }
@@ -118,11 +125,13 @@ pub fn registration_directory<'a>(
     workload: &Workload<'a>,
     container: &Container<'a>,
     registrar: &Sidecar,
-) -> Place {
+) -> PathLocation {
     let path = registrar.flags.get("plugin-registration-path").or(Setting::Given("/registration"));
     match path.given() {
-        Some(path) if !workload.is_for_windows() => locate(workload, container, &clean(path)),
-        _ => Place::Unknown,
+        Some(path) if !workload.is_for_windows() => {
+            resolve_path(workload, container, &normalize_path(path))
+        }
+        _ => PathLocation::Unknown,
     }
 }
 
@@ -132,8 +141,8 @@ pub fn registration_directory<'a>(
 /// node-driver-registrar uses. It is `None` if the pod has no registrar that uses a host directory
 /// of that name.
 pub fn kubelet_directory(workload: &Workload<'_>) -> Option<PathBuf> {
-    let (container, registrar) = workload.doing(Job::Registrar).next()?;
-    let Place::Host(path) = registration_directory(workload, container, registrar) else {
+    let (container, registrar) = workload.containers_with_job(Job::Registrar).next()?;
+    let PathLocation::Host(path) = registration_directory(workload, container, registrar) else {
         return None;
     };
     let registry = path.ancestors().find(|directory| directory.ends_with("plugins_registry"))?;
@@ -145,13 +154,13 @@ pub fn kubelet_directory(workload: &Workload<'_>) -> Option<PathBuf> {
 /// Returns `None` if the address is not the absolute path of a Unix socket.
 pub fn socket_path(address: &str) -> Option<PathBuf> {
     let path = address.strip_prefix("unix:").unwrap_or(address);
-    path.starts_with('/').then(|| clean(path))
+    path.starts_with('/').then(|| normalize_path(path))
 }
 
 /// Normalizes a path for comparisons: makes the path absolute, and resolves `.` and `..`.
 ///
 /// `/var/run` becomes `/run`, because `/var/run` is a symlink on hosts and in most images.
-pub fn clean(path: &str) -> PathBuf {
+pub fn normalize_path(path: &str) -> PathBuf {
     let mut cleaned = PathBuf::from("/");
     for component in Path::new(path).components() {
         match component {
@@ -168,7 +177,7 @@ pub fn clean(path: &str) -> PathBuf {
     cleaned
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for PathLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Container => write!(f, "in no volume"),

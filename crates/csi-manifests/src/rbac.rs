@@ -5,8 +5,8 @@
 
 use serde_json::Value;
 
-use crate::index::{Index, may_be_equal};
-use crate::objects::{entries, label, name, namespace, text};
+use crate::index::{ObjectIndex, namespaces_may_match};
+use crate::objects::{entries, kind_and_name, name, namespace, text};
 
 /// The name prefixes of built-in Kubernetes and OpenShift roles that grant nothing that a sidecar
 /// needs. Charts often bind these roles.
@@ -37,8 +37,8 @@ pub enum Verdict {
 
 /// The RBAC permissions of a service account, according to the manifests.
 #[derive(Debug)]
-pub struct Account<'a> {
-    objects: &'a Index<'a>,
+pub struct AccountPermissions<'a> {
+    objects: &'a ObjectIndex<'a>,
     /// The RoleBindings and ClusterRoleBindings that apply to the service account.
     pub bindings: Vec<&'a Value>,
     /// Whether the manifests have a ClusterRoleBinding that probably gives this service account the
@@ -49,10 +49,10 @@ pub struct Account<'a> {
     pub is_bound_in_cluster: bool,
 }
 
-impl<'a> Account<'a> {
+impl<'a> AccountPermissions<'a> {
     /// Finds the bindings of a service account. The namespace `None` matches any namespace.
     pub fn new(
-        objects: &'a Index<'a>,
+        objects: &'a ObjectIndex<'a>,
         account_name: &str,
         account_namespace: Option<&str>,
     ) -> Self {
@@ -82,7 +82,7 @@ impl<'a> Account<'a> {
     /// Decides whether the service account may use a verb on a resource.
     ///
     /// `resource` is written as for kubectl, such as `volumeattachments.storage.k8s.io/status`.
-    pub fn may(&self, verb: &str, resource: &str, scope: &Scope) -> Verdict {
+    pub fn authorize(&self, verb: &str, resource: &str, scope: &Scope) -> Verdict {
         let mut verdict = Verdict::Denied;
         for binding in self.bindings_in_scope(scope) {
             match self.verdict_of_binding(binding, verb, resource, scope) {
@@ -99,13 +99,13 @@ impl<'a> Account<'a> {
     ///
     /// The preferences are, in this order: a Role before a ClusterRole, a role that is named after
     /// the container, and the role with the most rules.
-    pub fn role_for(&self, container_name: &str, scope: &Scope) -> Option<&'a Value> {
+    pub fn role_to_extend(&self, container_name: &str, scope: &Scope) -> Option<&'a Value> {
         let job_name = container_name.rsplit('-').next().unwrap_or_default();
         self.bindings_in_scope(scope)
             // Users and groups must not get the permission too.
             .filter(|binding| binds_only_service_accounts(binding))
             .flat_map(|binding| self.objects.roles_of(binding))
-            .filter(|role| role["aggregationRule"].is_null() && !is_built_in(name(role)))
+            .filter(|role| role["aggregationRule"].is_null() && !is_built_in_role(name(role)))
             .max_by_key(|role| {
                 let is_namespaced = role["kind"] == "Role";
                 let is_named_after_job = name(role).contains(job_name);
@@ -122,7 +122,7 @@ impl<'a> Account<'a> {
             match scope {
                 Scope::Cluster => false,
                 Scope::Namespace(scope_namespace) | Scope::Object(scope_namespace, _) => {
-                    may_be_equal(namespace(binding), scope_namespace.as_deref())
+                    namespaces_may_match(namespace(binding), scope_namespace.as_deref())
                 }
             }
         })
@@ -145,7 +145,10 @@ impl<'a> Account<'a> {
         let awaits_aggregation =
             bound_role["aggregationRule"].is_object() && entries(&bound_role["rules"]).is_empty();
         let mut verdict = if awaits_aggregation {
-            Verdict::Unknown(format!("{} may aggregate roles of the cluster", label(bound_role)))
+            Verdict::Unknown(format!(
+                "{} may aggregate roles of the cluster",
+                kind_and_name(bound_role)
+            ))
         } else {
             Verdict::Denied
         };
@@ -160,7 +163,8 @@ impl<'a> Account<'a> {
             }
             let is_name_unknown = matches!(scope, Scope::Object(_, None));
             if is_name_unknown && has_matching_rule(role, verb, resource, |_| true) {
-                verdict = Verdict::Unknown(format!("{} limits {resource} by name", label(role)));
+                verdict =
+                    Verdict::Unknown(format!("{} limits {resource} by name", kind_and_name(role)));
             }
             if role["aggregationRule"].is_null() {
                 continue;
@@ -193,10 +197,10 @@ impl<'a> Account<'a> {
             return Verdict::Denied;
         }
         let has_permission =
-            |role: &&Value| !is_built_in(name(role)) && role_allows(role, verb, resource);
+            |role: &&Value| !is_built_in_role(name(role)) && role_allows(role, verb, resource);
         let is_absent_from_cluster = self.objects.has_exported(role_kind)
             || self.objects.unbound_roles.iter().any(has_permission);
-        if is_absent_from_cluster && !is_built_in(role_name) {
+        if is_absent_from_cluster && !is_built_in_role(role_name) {
             return Verdict::Denied;
         }
         Verdict::Unknown(format!("{role_kind}/{role_name} is bound, but is not in the manifests"))
@@ -210,7 +214,7 @@ pub fn role_allows(role: &Value, verb: &str, resource: &str) -> bool {
 }
 
 /// Whether Kubernetes or OpenShift itself creates a role with this name.
-pub fn is_built_in(role_name: &str) -> bool {
+pub fn is_built_in_role(role_name: &str) -> bool {
     let user_facing_roles = ["cluster-admin", "admin", "edit", "view"];
     role_name.starts_with("system:")
         || user_facing_roles.contains(&role_name)
@@ -234,13 +238,13 @@ fn is_unrelated_built_in_role(role_name: &str) -> bool {
 
 /// Whether a ClusterRole has a purpose that is unrelated to the sidecars' API requests, such as
 /// admitting privileged pods.
-fn is_unrelated_cluster_role(objects: &Index<'_>, role_name: &str) -> bool {
+fn is_unrelated_cluster_role(objects: &ObjectIndex<'_>, role_name: &str) -> bool {
     let only_admits_pods = |role: &Value| {
         let rules = entries(&role["rules"]);
         !rules.is_empty() && rules.iter().all(|rule| entries(&rule["verbs"]) == ["use"])
     };
     is_unrelated_built_in_role(role_name)
-        || objects.named("ClusterRole", role_name, None).any(only_admits_pods)
+        || objects.find("ClusterRole", role_name, None).any(only_admits_pods)
 }
 
 /// Whether the subject of a role binding is one user or service account, or the group of one
@@ -270,14 +274,15 @@ fn subject_includes_account(
             let default_namespace =
                 if binding["kind"] == "RoleBinding" { namespace(binding) } else { None };
             subject_name == account_name
-                && may_be_equal(stated_namespace.or(default_namespace), account_namespace)
+                && namespaces_may_match(stated_namespace.or(default_namespace), account_namespace)
         }
         ("User", ["system", "serviceaccount", user_namespace, user_name]) => {
-            *user_name == account_name && may_be_equal(Some(user_namespace), account_namespace)
+            *user_name == account_name
+                && namespaces_may_match(Some(user_namespace), account_namespace)
         }
         ("Group", ["system", "serviceaccounts" | "authenticated"]) => true,
         ("Group", ["system", "serviceaccounts", group_namespace]) => {
-            may_be_equal(Some(group_namespace), account_namespace)
+            namespaces_may_match(Some(group_namespace), account_namespace)
         }
         _ => false,
     }

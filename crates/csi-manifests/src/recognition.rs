@@ -4,7 +4,7 @@
 //! kubernetes-csi project. The *agent* is the command `csi-identity agent`, which can do several
 //! jobs. A container is *switched* if `csi-identity switch` has given it the csi-identity image.
 
-use crate::command_line::Flags;
+use crate::command_line::ContainerFlags;
 use crate::image::{Image, job_named};
 use crate::sidecars::go::Syntax;
 pub use crate::sidecars::{CONTROLLERS, Job};
@@ -15,28 +15,28 @@ use crate::sidecars::{Flag, Version};
 ///
 /// The variable identifies the container as a csi-identity container, even if a registry mirror has
 /// renamed the image.
-pub const REPLACES: &str = "CSI_IDENTITY_REPLACES";
+pub const REPLACED_IMAGE_VARIABLE: &str = "CSI_IDENTITY_REPLACES";
 
 /// The software that a CSI sidecar container runs: an upstream (kubernetes-csi) sidecar,
 /// csi-identity, or something else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum Implementation {
     /// An upstream sidecar of this version. A version that is newer than all known versions is
     /// treated like the newest known version.
     Upstream(Version),
     /// An upstream sidecar whose image does not show its version.
     Unversioned,
     /// An upstream sidecar that is older than all known versions, or a vendor's own software.
-    Other,
+    Unsupported,
     /// The csi-identity binary, which runs under the name of an upstream sidecar and takes that
     /// sidecar's flags.
-    StandIn,
+    ReplacementImage,
     /// The container runs the command `csi-identity agent`, which can replace several sidecars at
     /// once.
     Agent,
     /// The container runs a driver that links the csi-identity libraries, and so needs no separate
     /// sidecars.
-    BuiltIn,
+    LinkedLibraries,
 }
 
 /// The roles (such as provisioner), the software and the flags of a container that acts as a CSI
@@ -46,8 +46,8 @@ pub struct Sidecar {
     /// The sidecar roles that the container has, such as provisioner. The list is empty for a
     /// sidecar that this crate does not model, such as the health monitor.
     pub jobs: Vec<Job>,
-    pub origin: Origin,
-    pub flags: Flags,
+    pub origin: Implementation,
+    pub flags: ContainerFlags,
     /// Whether the container is a driver that links the csi-identity libraries and manages storage
     /// that all nodes share. That kind of driver always uses leader election, without a flag.
     is_shared_storage_driver: bool,
@@ -66,8 +66,8 @@ impl Sidecar {
         arguments: &[String],
         is_switched: bool,
     ) -> Option<Self> {
-        let flags = Flags::parse(arguments, Syntax::Gnu);
-        let has_csi_address = flags.all("csi-address").next().is_some();
+        let flags = ContainerFlags::parse(arguments, Syntax::Gnu);
+        let has_csi_address = flags.all_values("csi-address").next().is_some();
         let candidate = SidecarCandidate {
             container_name,
             image,
@@ -85,30 +85,37 @@ impl Sidecar {
     }
 
     /// Whether the container has this sidecar role, such as provisioner.
-    pub fn does(&self, job: Job) -> bool {
+    pub fn has_job(&self, job: Job) -> bool {
         self.jobs.contains(&job)
     }
 
     /// Whether the container runs a provisioner, attacher, resizer or snapshotter.
     pub fn is_controller(&self) -> bool {
-        CONTROLLERS.iter().any(|job| self.does(*job))
+        CONTROLLERS.iter().any(|job| self.has_job(*job))
     }
 
     /// Whether the container runs the csi-identity binary or links its libraries.
-    pub fn is_ours(&self) -> bool {
-        matches!(self.origin, Origin::StandIn | Origin::Agent | Origin::BuiltIn)
+    pub fn is_csi_identity(&self) -> bool {
+        matches!(
+            self.origin,
+            Implementation::ReplacementImage
+                | Implementation::Agent
+                | Implementation::LinkedLibraries
+        )
     }
 
     /// Whether the sidecar's version is not among the versions that this crate knows, so that the
     /// sidecar may have unknown flags and may need unknown RBAC permissions.
     pub fn has_unknown_version(&self) -> bool {
         match self.origin {
-            Origin::Upstream(version) => self.jobs.iter().any(|job| {
+            Implementation::Upstream(version) => self.jobs.iter().any(|job| {
                 let (_, newest) = job.known_versions();
                 version > newest
             }),
-            Origin::Unversioned | Origin::Other => true,
-            Origin::StandIn | Origin::Agent | Origin::BuiltIn => false,
+            Implementation::Unversioned | Implementation::Unsupported => true,
+            Implementation::ReplacementImage
+            | Implementation::Agent
+            | Implementation::LinkedLibraries => false,
         }
     }
 
@@ -118,20 +125,20 @@ impl Sidecar {
     /// Returns `None` if the manifests do not show the flags that decide this.
     pub fn is_per_node(&self) -> Option<bool> {
         match self.origin {
-            Origin::Agent | Origin::BuiltIn => {
+            Implementation::Agent | Implementation::LinkedLibraries => {
                 if self.elects_leader()? {
                     return Some(false);
                 }
-                let is_single_replica = self.flags.switch("single-replica", false)?;
+                let is_single_replica = self.flags.bool_value("single-replica", false)?;
                 Some(!is_single_replica)
             }
-            _ => self.flags.switch("node-deployment", false),
+            _ => self.flags.bool_value("node-deployment", false),
         }
     }
 
     /// Whether the container uses leader election, or `None` if the manifests do not show the flag.
     pub fn elects_leader(&self) -> Option<bool> {
-        self.flags.switch("leader-election", self.is_shared_storage_driver)
+        self.flags.bool_value("leader-election", self.is_shared_storage_driver)
     }
 
     /// Returns this sidecar description, adjusted for a container that runs in a DaemonSet.
@@ -146,8 +153,9 @@ impl Sidecar {
     /// GET_CAPACITY. Returns `None` if the manifests do not show the flags that decide this.
     pub fn publishes_capacity(&self) -> Option<bool> {
         let is_on_by_default =
-            matches!(self.origin, Origin::Agent | Origin::BuiltIn) && self.is_per_node()?;
-        self.flags.switch("enable-capacity", is_on_by_default)
+            matches!(self.origin, Implementation::Agent | Implementation::LinkedLibraries)
+                && self.is_per_node()?;
+        self.flags.bool_value("enable-capacity", is_on_by_default)
     }
 
     /// Whether a feature gate is on. If the flags do not set the gate, the default of the given
@@ -155,10 +163,10 @@ impl Sidecar {
     ///
     /// Returns `None` if the sidecar has no gate of this name, or if the manifests do not show the
     /// value.
-    pub fn gate_in(&self, version: Version, name: &str) -> Option<bool> {
+    pub fn gate_is_on_in(&self, version: Version, name: &str) -> Option<bool> {
         let gate = self.jobs.iter().find_map(|job| Flag::gate(*job, name))?;
         let is_on_by_default = gate.default_in(version) == Some("true");
-        self.flags.gate(name, is_on_by_default)
+        self.flags.gate_is_on(name, is_on_by_default)
     }
 
     /// Whether the provisioner has the feature gate `Topology` on, and so uses a driver's topology.
@@ -166,9 +174,11 @@ impl Sidecar {
     /// Returns `None` if the provisioner's version or the value of the gate is unknown.
     pub fn uses_topology(&self) -> Option<bool> {
         match self.origin {
-            Origin::Upstream(version) => self.gate_in(version, "Topology"),
-            Origin::Unversioned | Origin::Other => None,
-            Origin::StandIn | Origin::Agent | Origin::BuiltIn => self.flags.gate("Topology", true),
+            Implementation::Upstream(version) => self.gate_is_on_in(version, "Topology"),
+            Implementation::Unversioned | Implementation::Unsupported => None,
+            Implementation::ReplacementImage
+            | Implementation::Agent
+            | Implementation::LinkedLibraries => self.flags.gate_is_on("Topology", true),
         }
     }
 }
@@ -183,7 +193,7 @@ struct SidecarCandidate<'a> {
     arguments: &'a [String],
     /// The container's arguments, parsed as flags. The GNU syntax is assumed, because it is not
     /// known yet which program the container runs.
-    flags: Flags,
+    flags: ContainerFlags,
     /// Whether the arguments have `--csi-address`, which is typical of the upstream sidecars.
     has_csi_address: bool,
     /// Whether the command `csi-identity switch` has replaced the container's image with the
@@ -196,11 +206,11 @@ impl SidecarCandidate<'_> {
     /// the csi-identity libraries. Returns `None` for any other container.
     fn recognize_agent_or_built_in(&self) -> Option<Sidecar> {
         let flags = &self.flags;
-        let has_flag = |name| flags.all(name).next().is_some();
+        let has_flag = |name| flags.all_values(name).next().is_some();
         let is_agent = self.arguments.first().is_some_and(|command| command == "agent");
         let mut jobs = listed_controllers(flags);
 
-        let has_register = flags.switch("register", false) == Some(true);
+        let has_register = flags.bool_value("register", false) == Some(true);
         let has_path = has_registration_path(flags);
         // Other software may have --register or --kubelet-registration-path, but not both.
         let has_our_flags = is_agent || !jobs.is_empty() || (has_register && has_path);
@@ -217,7 +227,7 @@ impl SidecarCandidate<'_> {
         if jobs.is_empty() || is_combined_upstream_sidecar {
             return None;
         }
-        let origin = if is_agent { Origin::Agent } else { Origin::BuiltIn };
+        let origin = if is_agent { Implementation::Agent } else { Implementation::LinkedLibraries };
         let is_shared_storage_driver =
             !is_agent && !jobs.contains(&Job::Registrar) && !has_flag("state-dir");
         Some(Sidecar { jobs, origin, flags: flags.clone(), is_shared_storage_driver })
@@ -235,22 +245,22 @@ impl SidecarCandidate<'_> {
         // The tag is the sidecar's version only if the image is named after that sidecar.
         let version = if job_of_image == Some(job) { self.image.version() } else { None };
         let (oldest, _) = job.known_versions();
-        let origin = if self.is_switched || self.image.is_ours() {
-            Origin::StandIn
+        let origin = if self.is_switched || self.image.is_csi_identity() {
+            Implementation::ReplacementImage
         } else {
             match version {
-                None => Origin::Unversioned,
-                Some(version) if version < oldest => Origin::Other,
-                Some(version) => Origin::Upstream(version),
+                None => Implementation::Unversioned,
+                Some(version) if version < oldest => Implementation::Unsupported,
+                Some(version) => Implementation::Upstream(version),
             }
         };
 
         // If a shell or another wrapper starts the sidecar, the sidecar's flags are unknown.
         let has_wrapper = self.binary_name.is_some() && job_of_binary.is_none();
         let flags = if has_wrapper {
-            Flags::hidden()
+            ContainerFlags::hidden()
         } else {
-            Flags::parse(self.arguments, Syntax::of(job))
+            ContainerFlags::parse(self.arguments, Syntax::for_job(job))
         };
         Some(Sidecar { jobs: vec![job], origin, flags, is_shared_storage_driver: false })
     }
@@ -261,7 +271,7 @@ impl SidecarCandidate<'_> {
         if let Some(job) = job_named(self.image.name) {
             return Some(job);
         }
-        if self.has_csi_address { self.image.renamed_job() } else { None }
+        if self.has_csi_address { self.image.job_of_mirrored_name() } else { None }
     }
 
     /// Returns the sidecar after which the container is named, if the container has
@@ -287,8 +297,13 @@ impl SidecarCandidate<'_> {
         if jobs.is_empty() {
             return None;
         }
-        let flags = Flags::hidden();
-        Some(Sidecar { jobs, origin: Origin::Other, flags, is_shared_storage_driver: false })
+        let flags = ContainerFlags::hidden();
+        Some(Sidecar {
+            jobs,
+            origin: Implementation::Unsupported,
+            flags,
+            is_shared_storage_driver: false,
+        })
     }
 
     /// Whether the container's name, image name, shell script or flags suggest that it has the
@@ -321,7 +336,7 @@ impl SidecarCandidate<'_> {
         }
         Some(Sidecar {
             jobs: Vec::new(),
-            origin: Origin::Other,
+            origin: Implementation::Unsupported,
             flags: self.flags.clone(),
             is_shared_storage_driver: false,
         })
@@ -329,17 +344,17 @@ impl SidecarCandidate<'_> {
 }
 
 /// Whether the flags include `--kubelet-registration-path`.
-fn has_registration_path(flags: &Flags) -> bool {
-    flags.all("kubelet-registration-path").next().is_some()
+fn has_registration_path(flags: &ContainerFlags) -> bool {
+    flags.all_values("kubelet-registration-path").next().is_some()
 }
 
 /// Returns the controllers that the flag `--controllers` lists.
 ///
 /// The result is empty if any entry is not a CSI controller, because other software has a flag of
 /// the same name.
-fn listed_controllers(flags: &Flags) -> Vec<Job> {
+fn listed_controllers(flags: &ContainerFlags) -> Vec<Job> {
     let mut jobs = Vec::new();
-    for name in flags.all("controllers").flat_map(|list| list.split(',')) {
+    for name in flags.all_values("controllers").flat_map(|list| list.split(',')) {
         let Some(job) = CONTROLLERS.into_iter().find(|job| job.name() == name) else {
             return Vec::new();
         };

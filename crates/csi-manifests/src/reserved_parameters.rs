@@ -6,7 +6,7 @@ use crate::sidecars::Version;
 
 /// The prefix of each StorageClass or VolumeSnapshotClass parameter that is meant for the sidecars,
 /// and not for the driver.
-pub const RESERVED: &str = "csi.storage.k8s.io/";
+pub const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
 
 /// A minimum sidecar version that every version satisfies. It marks the StorageClass and
 /// VolumeSnapshotClass parameters that the sidecars have always accepted.
@@ -14,21 +14,21 @@ const ALL_VERSIONS: Version = (0, 0, 0);
 
 /// The `csi.storage.k8s.io/` parameters that the sidecars accept in a StorageClass, or in a
 /// VolumeSnapshotClass.
-pub struct Reserved {
+pub struct ReservedParameters {
     /// The `csi.storage.k8s.io/` parameters that do not refer to a Secret, such as `fstype`.
     non_secrets: &'static [&'static str],
     /// The valid values of PREFIX in the parameters `csi.storage.k8s.io/PREFIXsecret-name` and
     /// `csi.storage.k8s.io/PREFIXsecret-namespace`, such as `provisioner-`. Each value comes with
     /// the first upstream sidecar version that accepts it.
-    pub secrets: &'static [(&'static str, Version)],
+    pub secret_prefixes: &'static [(&'static str, Version)],
 }
 
 /// The reserved parameters of a StorageClass.
 ///
 /// The source is removePrefixedParameters in pkg/controller/controller.go of external-provisioner.
-pub const FOR_VOLUMES: Reserved = Reserved {
+pub const STORAGE_CLASS_PARAMETERS: ReservedParameters = ReservedParameters {
     non_secrets: &["fstype"],
-    secrets: &[
+    secret_prefixes: &[
         ("", ALL_VERSIONS),
         ("provisioner-", ALL_VERSIONS),
         ("controller-publish-", ALL_VERSIONS),
@@ -43,9 +43,9 @@ pub const FOR_VOLUMES: Reserved = Reserved {
 /// The reserved parameters of a VolumeSnapshotClass or VolumeGroupSnapshotClass.
 ///
 /// The source is RemovePrefixedParameters in pkg/utils/util.go of external-snapshotter.
-pub const FOR_SNAPSHOTS: Reserved = Reserved {
+pub const SNAPSHOT_CLASS_PARAMETERS: ReservedParameters = ReservedParameters {
     non_secrets: &[],
-    secrets: &[
+    secret_prefixes: &[
         ("snapshotter-", ALL_VERSIONS),
         ("snapshotter-list-", ALL_VERSIONS),
         ("group-snapshotter-", (8, 0, 0)),
@@ -53,7 +53,7 @@ pub const FOR_SNAPSHOTS: Reserved = Reserved {
     ],
 };
 
-impl Reserved {
+impl ReservedParameters {
     /// Returns the first sidecar version that accepts the class parameter
     /// `csi.storage.k8s.io/{parameter}`, or `None` if no version does.
     pub fn known_since(&self, parameter: &str) -> Option<Version> {
@@ -63,13 +63,14 @@ impl Reserved {
         let prefix =
             parameter.strip_suffix("secret-name").or(parameter.strip_suffix("secret-namespace"))?;
         let (_, first_version) =
-            self.secrets.iter().find(|(known_prefix, _)| *known_prefix == prefix)?;
+            self.secret_prefixes.iter().find(|(known_prefix, _)| *known_prefix == prefix)?;
         Some(*first_version)
     }
 
     /// Whether the newest sidecar accepts a StorageClass or VolumeSnapshotClass parameter with this
     /// key. Every key without the prefix `csi.storage.k8s.io/` is accepted.
     pub fn accepts(&self, key: &str) -> bool {
-        key.strip_prefix(RESERVED).is_none_or(|parameter| self.known_since(parameter).is_some())
+        key.strip_prefix(RESERVED_PREFIX)
+            .is_none_or(|parameter| self.known_since(parameter).is_some())
     }
 }

@@ -14,13 +14,13 @@ pub trait RunningDriver: Debug {
     fn name(&self) -> Option<&str>;
     /// Whether the driver's Controller service declares this capability, or `None` if the
     /// capabilities could not be read.
-    fn controller(&self, rpc: ControllerRpc) -> Option<bool>;
+    fn has_controller_capability(&self, rpc: ControllerRpc) -> Option<bool>;
     /// Whether the driver's Node service declares this capability, or `None` if the capabilities
     /// could not be read.
-    fn node(&self, rpc: NodeRpc) -> Option<bool>;
+    fn has_node_capability(&self, rpc: NodeRpc) -> Option<bool>;
     /// Whether the driver declares VOLUME_ACCESSIBILITY_CONSTRAINTS (topology support), or `None`
     /// if the plugin capabilities could not be read.
-    fn topology(&self) -> Option<bool>;
+    fn has_topology(&self) -> Option<bool>;
     /// Whether NodeGetInfo returns a topology, or `None` if that call was not made or has failed.
     fn node_has_topology(&self) -> Option<bool>;
 }
@@ -29,9 +29,9 @@ pub trait RunningDriver: Debug {
 ///
 /// Each method returns `None` if no driver is running, or if the driver's response is missing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Declared<'a>(pub Option<&'a dyn RunningDriver>);
+pub struct DriverCapabilities<'a>(pub Option<&'a dyn RunningDriver>);
 
-impl<'a> Declared<'a> {
+impl<'a> DriverCapabilities<'a> {
     /// Returns the driver name from GetPluginInfo, or `None` if there is no response from a running
     /// driver.
     pub fn name(self) -> Option<&'a str> {
@@ -40,20 +40,20 @@ impl<'a> Declared<'a> {
 
     /// Whether the driver's Controller service declares this capability, or `None` if there is no
     /// response from a running driver.
-    pub fn controller(self, rpc: ControllerRpc) -> Option<bool> {
-        self.0?.controller(rpc)
+    pub fn has_controller_capability(self, rpc: ControllerRpc) -> Option<bool> {
+        self.0?.has_controller_capability(rpc)
     }
 
     /// Whether the driver's Node service declares this capability, or `None` if there is no
     /// response from a running driver.
-    pub fn node(self, rpc: NodeRpc) -> Option<bool> {
-        self.0?.node(rpc)
+    pub fn has_node_capability(self, rpc: NodeRpc) -> Option<bool> {
+        self.0?.has_node_capability(rpc)
     }
 
     /// Whether the driver declares VOLUME_ACCESSIBILITY_CONSTRAINTS (topology support), or `None`
     /// if there is no response from a running driver.
-    pub fn topology(self) -> Option<bool> {
-        self.0?.topology()
+    pub fn has_topology(self) -> Option<bool> {
+        self.0?.has_topology()
     }
 
     /// Whether NodeGetInfo returns a topology, or `None` if there is no response from a running
@@ -64,8 +64,11 @@ impl<'a> Declared<'a> {
 
     /// Whether the driver's Controller service or Node service declares EXPAND_VOLUME. Returns
     /// `None` if a missing response leaves that open.
-    pub fn expansion(self) -> Option<bool> {
-        match (self.controller(ControllerRpc::ExpandVolume), self.node(NodeRpc::ExpandVolume)) {
+    pub fn expands_volumes(self) -> Option<bool> {
+        match (
+            self.has_controller_capability(ControllerRpc::ExpandVolume),
+            self.has_node_capability(NodeRpc::ExpandVolume),
+        ) {
             (Some(true), _) | (_, Some(true)) => Some(true),
             (Some(false), Some(false)) => Some(false),
             _ => None,

@@ -38,7 +38,7 @@ use self::pod::{PodSwitcher, reason_to_skip_workload};
 use self::summary::{Summary, WorkloadNotes, WorkloadSummary};
 use crate::image::{job_named, parse_version};
 use crate::installation::Installation;
-use crate::objects::{invalid, is_exported};
+use crate::objects::{invalid_data, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
 
@@ -109,10 +109,10 @@ pub fn switch(
 ) -> io::Result<Vec<String>> {
     let old_objects = documents.objects();
     if !old_objects.iter().any(|object| object["kind"].is_string()) {
-        return Err(invalid("expected Kubernetes objects, got none"));
+        return Err(invalid_data("expected Kubernetes objects, got none"));
     }
     let installation = Installation::new(&old_objects, None);
-    let general_notes = check_options(&installation, options).map_err(invalid)?;
+    let general_notes = check_options(&installation, options).map_err(invalid_data)?;
     let mut summary = Summary { general: general_notes, workloads: Vec::new() };
 
     // The first pass changes the containers. Each new object has the same index as its old object.
@@ -222,7 +222,7 @@ fn check_options(
     }
     let mut notes = Vec::new();
     for job in options.versions.keys() {
-        if !all_sidecars().any(|(_, sidecar)| sidecar.does(*job)) {
+        if !all_sidecars().any(|(_, sidecar)| sidecar.has_job(*job)) {
             notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));
         }
     }
@@ -241,7 +241,7 @@ fn check_options(
 /// The name includes the Helm template if Helm 4 has recorded it. Otherwise, a workload that was
 /// exported from a cluster is named with its namespace.
 fn workload_title(workload: &Workload<'_>) -> String {
-    let label = &workload.label;
+    let label = &workload.kind_and_name;
     let annotations = &workload.object["metadata"]["annotations"];
     if let Some(template) = annotations["postrenderer.helm.sh/postrender-filename"].as_str() {
         return format!("{label} ({template})");
@@ -255,7 +255,7 @@ fn workload_title(workload: &Workload<'_>) -> String {
 /// Returns a function that converts a message to an error, with the workload's name in front of the
 /// message.
 fn error_about_workload(workload: &Workload<'_>) -> impl Fn(String) -> io::Error {
-    |reason| invalid(format!("{}: {reason}", workload_title(workload)))
+    |reason| invalid_data(format!("{}: {reason}", workload_title(workload)))
 }
 
 /// Inserts an entry at the start of a JSON array, unless the array already has that entry.

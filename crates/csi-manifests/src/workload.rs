@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-use crate::command_line::{Flags, HIDDEN, Setting, expand};
+use crate::command_line::{ContainerFlags, HIDDEN, Setting, expand_variables};
 use crate::image::Image;
-use crate::index::Index;
-use crate::objects::{entries, label, name, namespace, text};
-use crate::recognition::{Job, Origin, REPLACES, Sidecar};
+use crate::index::ObjectIndex;
+use crate::objects::{entries, kind_and_name, name, namespace, text};
+use crate::recognition::{Implementation, Job, REPLACED_IMAGE_VARIABLE, Sidecar};
 use crate::sidecars::go::Syntax;
 
 /// The kinds of Kubernetes objects that this crate searches for containers.
@@ -21,16 +21,16 @@ pub struct Workload<'a> {
     /// The Kubernetes object as the manifest has it.
     pub object: &'a Value,
     /// The kind and name of the workload for messages, such as `Deployment/csi-controller`.
-    pub label: String,
+    pub kind_and_name: String,
     /// The namespace of the workload, or `None` if the namespace is chosen at installation.
     pub namespace: Option<&'a str>,
     /// The `spec` of the workload's pods.
-    pub pod: &'a Value,
+    pub pod_spec: &'a Value,
     /// The containers that keep running: the regular containers, and the init containers with
     /// `restartPolicy: Always`.
     pub containers: Vec<Container<'a>>,
     /// A cache of all words and path segments in the pod's command lines, environment variables and
-    /// hostPath volumes. [`Self::mentioned`] fills it.
+    /// hostPath volumes. [`Self::mentioned_words`] fills it.
     mentioned_words: OnceCell<HashSet<String>>,
 }
 
@@ -89,11 +89,12 @@ impl<'a> Workload<'a> {
     /// Parses the containers of one Pod, or of one object with a pod template.
     pub fn new(object: &'a Value) -> Self {
         let spec = &object["spec"];
-        let pod = if object["kind"] == "Pod" { spec } else { &spec["template"]["spec"] };
+        let pod_spec = if object["kind"] == "Pod" { spec } else { &spec["template"]["spec"] };
         let namespace = namespace(object);
-        let native_sidecars =
-            entries(&pod["initContainers"]).iter().filter(|spec| spec["restartPolicy"] == "Always");
-        let container_specs = entries(&pod["containers"]).iter().chain(native_sidecars);
+        let native_sidecars = entries(&pod_spec["initContainers"])
+            .iter()
+            .filter(|spec| spec["restartPolicy"] == "Always");
+        let container_specs = entries(&pod_spec["containers"]).iter().chain(native_sidecars);
         let mut containers: Vec<_> =
             container_specs.map(|spec| Container::new(spec, namespace)).collect();
         if object["kind"] == "DaemonSet" {
@@ -103,9 +104,9 @@ impl<'a> Workload<'a> {
         }
         Self {
             object,
-            label: label(object),
+            kind_and_name: kind_and_name(object),
             namespace,
-            pod,
+            pod_spec,
             containers,
             mentioned_words: OnceCell::new(),
         }
@@ -120,8 +121,11 @@ impl<'a> Workload<'a> {
     }
 
     /// Returns the sidecar containers that have the role `job`, such as provisioner.
-    pub fn doing(&self, job: Job) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
-        self.sidecars().filter(move |(_, sidecar)| sidecar.does(job))
+    pub fn containers_with_job(
+        &self,
+        job: Job,
+    ) -> impl Iterator<Item = (&Container<'a>, &Sidecar)> {
+        self.sidecars().filter(move |(_, sidecar)| sidecar.has_job(job))
     }
 
     /// Returns the containers that may run the CSI driver.
@@ -129,39 +133,44 @@ impl<'a> Workload<'a> {
     /// The result has every container that is not a sidecar, and every driver that links the
     /// csi-identity libraries. It also has each apparent sidecar whose command line cannot be read
     /// from the manifests, because that container may start the driver too.
-    pub fn drivers(&self) -> impl Iterator<Item = &Container<'a>> {
+    pub fn driver_candidates(&self) -> impl Iterator<Item = &Container<'a>> {
         self.containers.iter().filter(|container| match &container.sidecar {
             None => true,
-            Some(sidecar) => sidecar.origin == Origin::BuiltIn || sidecar.flags.is_hidden(),
+            Some(sidecar) => {
+                sidecar.origin == Implementation::LinkedLibraries || sidecar.flags.is_hidden()
+            }
         })
     }
 
     /// Returns the manifest of each container in the pod, including all init containers.
     pub fn container_specs(&self) -> impl Iterator<Item = &'a Value> {
-        entries(&self.pod["containers"]).iter().chain(entries(&self.pod["initContainers"]))
+        entries(&self.pod_spec["containers"])
+            .iter()
+            .chain(entries(&self.pod_spec["initContainers"]))
     }
 
     /// Returns the name of the pods' service account, which is `default` if the pods name none.
     pub fn service_account(&self) -> &'a str {
-        let names = [&self.pod["serviceAccountName"], &self.pod["serviceAccount"]].map(text);
+        let names =
+            [&self.pod_spec["serviceAccountName"], &self.pod_spec["serviceAccount"]].map(text);
         names.into_iter().find(|name| !name.is_empty()).unwrap_or("default")
     }
 
     /// Whether the workload runs several pods: it is a DaemonSet, or has more than one replica.
-    pub fn has_replicas(&self) -> bool {
+    pub fn has_several_pods(&self) -> bool {
         let replicas = self.object["spec"]["replicas"].as_u64();
         self.object["kind"] == "DaemonSet" || replicas.is_some_and(|replicas| replicas > 1)
     }
 
     /// Whether the pods have no service account token: `automountServiceAccountToken` is false, and
     /// no container mounts a token itself.
-    pub fn lacks_token(&self, objects: &Index<'_>) -> bool {
+    pub fn lacks_token(&self, objects: &ObjectIndex<'_>) -> bool {
         let account = objects
-            .named("ServiceAccount", self.service_account(), None)
+            .find("ServiceAccount", self.service_account(), None)
             .find(|account| namespace(account) == self.namespace);
         let account_setting =
             account.and_then(|account| account["automountServiceAccountToken"].as_bool());
-        let pod_setting = self.pod["automountServiceAccountToken"].as_bool();
+        let pod_setting = self.pod_spec["automountServiceAccountToken"].as_bool();
         let mounts_token_itself = self
             .containers
             .iter()
@@ -173,16 +182,16 @@ impl<'a> Workload<'a> {
     /// Whether the pods are meant for Windows nodes.
     pub fn is_for_windows(&self) -> bool {
         let is_windows_path = |path: &str| path.contains('\\') || path.get(1..2) == Some(":");
-        self.pod["nodeSelector"]["kubernetes.io/os"] == "windows"
-            || self.pod["os"]["name"] == "windows"
-            || self.pod["securityContext"]["windowsOptions"]["hostProcess"] == true
+        self.pod_spec["nodeSelector"]["kubernetes.io/os"] == "windows"
+            || self.pod_spec["os"]["name"] == "windows"
+            || self.pod_spec["securityContext"]["windowsOptions"]["hostProcess"] == true
             || self.host_paths().any(is_windows_path)
     }
 
     /// Returns all words and path segments in the pod's command lines, environment variables and
     /// hostPath volumes. The result shows whether the pod refers to a name, such as the name of a
     /// driver.
-    pub fn mentioned(&self) -> &HashSet<String> {
+    pub fn mentioned_words(&self) -> &HashSet<String> {
         self.mentioned_words.get_or_init(|| {
             let mut texts: Vec<&str> = self.containers.iter().flat_map(Container::tokens).collect();
             for host_path in self.host_paths() {
@@ -194,7 +203,7 @@ impl<'a> Workload<'a> {
 
     /// Returns the path of each hostPath volume of the pod.
     pub fn host_paths(&self) -> impl Iterator<Item = &'a str> {
-        entries(&self.pod["volumes"])
+        entries(&self.pod_spec["volumes"])
             .iter()
             .filter_map(|volume| volume["hostPath"]["path"].as_str())
     }
@@ -222,7 +231,7 @@ impl<'a> Container<'a> {
         let image = Image::parse(text(&spec["image"]));
         // The variable alone is no proof, because a tool that restores the upstream image may leave
         // the variable in the container.
-        let is_switched = variables.get(REPLACES).is_some_and(|replaced_image| {
+        let is_switched = variables.get(REPLACED_IMAGE_VARIABLE).is_some_and(|replaced_image| {
             *replaced_image != spec["image"] && !image.is_upstream_release()
         });
         let sidecar = Sidecar::recognize(name, image, binary, arguments, is_switched);
@@ -247,7 +256,7 @@ impl<'a> Container<'a> {
     }
 
     /// Returns the last entry of `command` or `args` that sets this flag, or null if no entry does.
-    pub fn argument(&self, flag: &str) -> &'a Value {
+    pub fn argument_with_flag(&self, flag: &str) -> &'a Value {
         let flag_name = flag.trim_start_matches('-');
         let sets_flag =
             |word: &&Value| text(word).trim_start_matches('-').split('=').next() == Some(flag_name);
@@ -258,16 +267,16 @@ impl<'a> Container<'a> {
     /// Parses the command line with the GNU syntax, whether or not the container is a sidecar.
     ///
     /// Use the result to read flags that many drivers have, such as `--endpoint`.
-    pub fn flags(&self) -> Flags {
-        Flags::parse(&self.command_line, Syntax::Gnu)
+    pub fn flags(&self) -> ContainerFlags {
+        ContainerFlags::parse(&self.command_line, Syntax::Gnu)
     }
 
     /// Whether the sidecar connects to the API server with a kubeconfig or `--master`, and so may
     /// not use the pod's service account.
     pub fn has_kubeconfig(&self, sidecar: &Sidecar) -> bool {
         let flags = self.flags();
-        let has_value = |flag| flags.all(flag).any(|value| !value.is_empty());
-        let reads_variable = sidecar.does(Job::Provisioner);
+        let has_value = |flag| flags.all_values(flag).any(|value| !value.is_empty());
+        let reads_variable = sidecar.has_job(Job::Provisioner);
         has_value("kubeconfig")
             || has_value("master")
             || (reads_variable && matches!(self.variable("KUBECONFIG"), Setting::Given(_)))
@@ -290,15 +299,15 @@ impl<'a> Container<'a> {
     ///
     /// Returns `None` if the manifests do not show the address. Also returns `None` if the
     /// container runs `csi-identity agent`, which has no default, and sets no address.
-    pub fn socket(&self, sidecar: &Sidecar) -> Option<String> {
+    pub fn socket_address(&self, sidecar: &Sidecar) -> Option<String> {
         let flag = |name| sidecar.flags.get(name);
         let our_endpoint = flag("endpoint")
             .or(flag("e"))
             .or(flag("csi-address"))
             .or(self.variable("CSI_ENDPOINT"));
         let address = match sidecar.origin {
-            Origin::Agent => our_endpoint,
-            Origin::BuiltIn => our_endpoint.or(Setting::Given("/csi/csi.sock")),
+            Implementation::Agent => our_endpoint,
+            Implementation::LinkedLibraries => our_endpoint.or(Setting::Given("/csi/csi.sock")),
             _ => flag("csi-address").or(Setting::Given("/run/csi/socket")),
         };
         address.given().map(str::to_owned)
@@ -332,7 +341,7 @@ fn read_variables<'a>(
 /// Converts the YAML value of an argument or variable to text, and expands each `$(VARIABLE)`.
 fn expand_value(value: &Value, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
     match value {
-        Value::String(text) => expand(text, variables, has_env_from),
+        Value::String(text) => expand_variables(text, variables, has_env_from),
         Value::Null => String::new(),
         other => other.to_string(),
     }

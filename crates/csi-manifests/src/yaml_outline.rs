@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
-use crate::sidecars::go::leading_name;
+use crate::sidecars::go::leading_flag_name;
 
 /// The maximum length in bytes of a YAML value that is quoted in a message for the user.
 const MAX_SNIPPET_BYTES: usize = 160;
@@ -42,8 +42,8 @@ pub(crate) struct RepeatedKey<'a> {
 
 /// Parses YAML text, and returns the root node of each document that is a map.
 ///
-/// Call `objects::parse` on the text first. That function rejects too deeply nested YAML, whereas
-/// this function has no depth limit.
+/// Call `objects::parse_documents` on the text first. That function rejects too deeply nested YAML,
+/// whereas this function has no depth limit.
 pub(crate) fn parse_outline(text: &str) -> Vec<OutlineNode<'_>> {
     // The stack holds the maps and lists that have started but not ended. Its first node collects
     // the documents.
@@ -121,7 +121,7 @@ impl OutlineNode<'_> {
         if !is_flag {
             return format!("{prefix} ...");
         }
-        let flag_name = leading_name(text);
+        let flag_name = leading_flag_name(text);
         if flag_name == text { format!("- {flag_name}") } else { format!("- {flag_name}...") }
     }
 

@@ -2,16 +2,16 @@
 //!
 //! The lists follow the API requests of the crate csi-controllers.
 
-use super::Harm::{Degrades, Fails};
-use super::When::Always;
+use super::Impact::{Degrades, Fails};
+use super::Likelihood::Always;
 use super::{
-    ATTACHMENT_STATUS, ATTACHMENTS, ATTRIBUTES_CLASSES, CAPACITIES, CSI_NODES, EVENTS, NODES,
-    NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
-    SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES, When,
+    ATTACHMENT_STATUS, ATTACHMENTS, ATTRIBUTES_CLASSES, CAPACITIES, CSI_NODES, EVENTS, Likelihood,
+    NODES, NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
+    SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES,
 };
 use crate::command_line::Setting;
 use crate::rbac::Scope;
-use crate::recognition::{Job, Origin};
+use crate::recognition::{Implementation, Job};
 
 /// The verbs that a controller needs to watch a resource. Both verbs are essential, because a
 /// controller of csi-identity is stuck if its watch fails.
@@ -53,7 +53,7 @@ fn add_provisioner_needs(needs: &mut NeedCollector<'_>) {
     add_attributes_class_needs(needs);
 
     let reads_node_topology = needs.uses_topology().and(needs.serves_all_nodes());
-    let is_per_node = When::from_setting(needs.sidecar.is_per_node());
+    let is_per_node = Likelihood::from_setting(needs.sidecar.is_per_node());
     for resource in [NODES, CSI_NODES] {
         needs.add(reads_node_topology, Fails, resource, &["get", "list"]);
         // A per-node provisioner reads nodes to find the node of a clone's source, and to find the
@@ -66,11 +66,12 @@ fn add_provisioner_needs(needs: &mut NeedCollector<'_>) {
 /// Adds the permissions with which the provisioner publishes CSIStorageCapacity objects.
 fn add_capacity_needs(needs: &mut NeedCollector<'_>) {
     let flags = &needs.sidecar.flags;
-    let scheduler_uses_capacity = When::from_bool(*needs.driver.spec("storageCapacity") == true);
+    let scheduler_uses_capacity =
+        Likelihood::from_bool(*needs.driver.spec_field("storageCapacity") == true);
     let publishes_capacity =
-        When::from_setting(needs.sidecar.publishes_capacity()).and(scheduler_uses_capacity);
+        Likelihood::from_setting(needs.sidecar.publishes_capacity()).and(scheduler_uses_capacity);
     let namespace_variable = match needs.sidecar.origin {
-        Origin::StandIn => needs.container.variable("NAMESPACE"),
+        Implementation::ReplacementImage => needs.container.variable("NAMESPACE"),
         _ => Setting::Absent,
     };
     let namespace =
@@ -80,7 +81,8 @@ fn add_capacity_needs(needs: &mut NeedCollector<'_>) {
 
     // If the provisioner may not read its own pod, the CSIStorageCapacity objects get no owner.
     let owner_level = flags.get("capacity-ownerref-level").given();
-    let sets_owner = When::from_bool(owner_level.is_some_and(|level| !level.starts_with('-')));
+    let sets_owner =
+        Likelihood::from_bool(owner_level.is_some_and(|level| !level.starts_with('-')));
     let own_pod = Scope::Object(namespace, None);
     needs.add_in(own_pod, publishes_capacity.and(sets_owner), Degrades, "pods", &["get"]);
 
@@ -110,15 +112,16 @@ fn add_snapshotter_needs(needs: &mut NeedCollector<'_>) {
     needs.add(Always, Fails, SNAPSHOT_CLASSES, &["get"]);
     // A per-node snapshotter watches PVs to find the VolumeSnapshotContents that belong to its node
     // but have no label.
-    let has_state_dir = When::from_bool(needs.sidecar.flags.get("state-dir").given().is_some());
-    let is_per_node = When::from_setting(needs.sidecar.is_per_node());
+    let has_state_dir =
+        Likelihood::from_bool(needs.sidecar.flags.get("state-dir").given().is_some());
+    let is_per_node = Likelihood::from_setting(needs.sidecar.is_per_node());
     needs.add(has_state_dir.and(is_per_node), Fails, PVS, LIST_WATCH);
 }
 
 /// Adds the permission to read VolumeAttributesClasses, if the driver has a VolumeAttributesClass
 /// and the feature gate is on.
 fn add_attributes_class_needs(needs: &mut NeedCollector<'_>) {
-    let has_class = When::from_bool(needs.driver.has_class("VolumeAttributesClass"));
+    let has_class = Likelihood::from_bool(needs.driver.has_class("VolumeAttributesClass"));
     let gate_is_on = needs.gate_is_on("VolumeAttributesClass", true);
     needs.add(has_class.and(gate_is_on), Fails, ATTRIBUTES_CLASSES, &["get"]);
 }
@@ -128,14 +131,14 @@ fn add_attributes_class_needs(needs: &mut NeedCollector<'_>) {
 /// from the Node.
 fn add_registrar_needs(needs: &mut NeedCollector<'_>) {
     // Our image of node-driver-registrar accepts neither flag.
-    if needs.sidecar.origin == Origin::StandIn {
+    if needs.sidecar.origin == Implementation::ReplacementImage {
         return;
     }
     let publishes_identity = needs.flag_is_on("publish-identity", false);
     needs.add(publishes_identity, Degrades, CSI_NODES, &["get", "list", "watch", "patch"]);
     // If the registrar cannot remove the startup taint, the taint keeps all pods off the node.
     let removes_taint =
-        When::from_bool(needs.sidecar.flags.get("startup-taint") != Setting::Absent);
+        Likelihood::from_bool(needs.sidecar.flags.get("startup-taint") != Setting::Absent);
     needs.add(removes_taint, Fails, NODES, &["list", "watch", "patch"]);
     needs.add(removes_taint, Fails, CSI_NODES, &["get"]);
 }

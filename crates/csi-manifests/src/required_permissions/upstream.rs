@@ -6,13 +6,13 @@
 
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Rpc;
 
-use super::Harm::{Degrades, Fails, Informer};
-use super::When::{Always, Likely, Never};
+use super::Impact::{Degrades, Fails, Informer};
+use super::Likelihood::{Always, Likely, Never};
 use super::{
     ATTACHMENT_STATUS, ATTACHMENTS, ATTRIBUTES_CLASSES, CAPACITIES, CSI_NODES, EVENTS,
-    GROUP_SNAPSHOT_CLASSES, GROUP_SNAPSHOT_CONTENT_STATUS, GROUP_SNAPSHOT_CONTENTS, Harm, NODES,
-    Need, NeedCollector, PVC_STATUS, PVCS, PVS, SNAPSHOT_CLASSES, SNAPSHOT_CONTENT_STATUS,
-    SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES, When,
+    GROUP_SNAPSHOT_CLASSES, GROUP_SNAPSHOT_CONTENT_STATUS, GROUP_SNAPSHOT_CONTENTS, Impact,
+    Likelihood, NODES, NeedCollector, PVC_STATUS, PVCS, PVS, RequiredPermission, SNAPSHOT_CLASSES,
+    SNAPSHOT_CONTENT_STATUS, SNAPSHOT_CONTENTS, SNAPSHOTS, STORAGE_CLASSES,
 };
 use crate::command_line::Setting;
 use crate::rbac::Scope;
@@ -45,17 +45,19 @@ pub(super) fn add_needs_common_to_all_versions(collector: &mut NeedCollector<'_>
     add_upstream_needs(collector, oldest);
     let needs_of_oldest = std::mem::take(&mut collector.needs);
     add_upstream_needs(collector, newest);
-    let is_needed_by_oldest = |need: &Need| {
+    let is_needed_by_oldest = |need: &RequiredPermission| {
         needs_of_oldest.iter().any(|old| {
-            old.resource == need.resource && old.verbs == need.verbs && old.when == need.when
+            old.resource == need.resource
+                && old.verbs == need.verbs
+                && old.likelihood == need.likelihood
         })
     };
     collector.needs.retain(is_needed_by_oldest);
 }
 
 fn add_provisioner_needs(needs: &mut NeedCollector<'_>, version: Version) {
-    let since = |first: Version| When::from_bool(version >= first);
-    let before = |first: Version| When::from_bool(version < first);
+    let since = |first: Version| Likelihood::from_bool(version >= first);
+    let before = |first: Version| Likelihood::from_bool(version < first);
     let informer = Informer { streams: version >= (6, 2, 0) };
 
     // lib controller.go NewProvisionController creates these informers, and Run waits for them.
@@ -80,10 +82,11 @@ fn add_provisioner_needs(needs: &mut NeedCollector<'_>, version: Version) {
     needs.add(needs.restores_snapshots(), Fails, SNAPSHOTS, &["get"]);
     needs.add(needs.restores_snapshots(), Fails, SNAPSHOT_CONTENTS, &["get"]);
     // controller.go setSnapshotFinalizer protects that snapshot, and continues if the update fails.
-    let protects_snapshot = When::from_bool(version >= (6, 0, 1) && version != (6, 1, 0));
+    let protects_snapshot = Likelihood::from_bool(version >= (6, 0, 1) && version != (6, 1, 0));
     needs.add(needs.restores_snapshots().and(protects_snapshot), Degrades, SNAPSHOTS, &["update"]);
     // controller.go prepareProvision reads the VolumeAttributesClass of a PVC.
-    let has_attributes_class = When::from_bool(needs.driver.has_class("VolumeAttributesClass"));
+    let has_attributes_class =
+        Likelihood::from_bool(needs.driver.has_class("VolumeAttributesClass"));
     let gate_is_on = needs.gate_is_on_in(version, "VolumeAttributesClass");
     let reads_attributes_class = has_attributes_class.and(gate_is_on).and(since((4, 0, 0)));
     needs.add(reads_attributes_class, Fails, ATTRIBUTES_CLASSES, &["get"]);
@@ -96,14 +99,15 @@ fn add_provisioner_needs(needs: &mut NeedCollector<'_>, version: Version) {
     needs.add(watches_nodes, informer, CSI_NODES, LIST_WATCH);
     // lib controller.go provisionClaimOperation gets the selected node from the API server if lib
     // has no node lister.
-    let lacks_topology = match (needs.sidecar.uses_topology(), needs.driver.declared.topology()) {
-        (Some(false), _) | (_, Some(false)) => Always,
-        (_, Some(true)) => Never,
-        (_, None) => When::Unknown("the driver declares no topology"),
-    };
+    let lacks_topology =
+        match (needs.sidecar.uses_topology(), needs.driver.capabilities.has_topology()) {
+            (Some(false), _) | (_, Some(false)) => Always,
+            (_, Some(true)) => Never,
+            (_, None) => Likelihood::Unknown("the driver declares no topology"),
+        };
     // csi-provisioner.go main passes the node lister to lib only since 2.1.
     let lacks_node_lister = lacks_topology.or(before((2, 1, 0)));
-    let has_selected_node = When::from_bool(needs.driver.waits_for_consumer());
+    let has_selected_node = Likelihood::from_bool(needs.driver.waits_for_consumer());
     let gets_selected_node = has_selected_node.and(lacks_node_lister).and(before((6, 0, 0)));
     needs.add(gets_selected_node, Fails, NODES, &["get"]);
     let watches_grants =
@@ -117,7 +121,7 @@ fn add_provisioner_needs(needs: &mut NeedCollector<'_>, version: Version) {
 ///
 /// `is_enabled` says whether the provisioner publishes them. `informer` says how badly this version
 /// of the provisioner fails without the verb `list` or `watch`.
-fn add_capacity_needs(needs: &mut NeedCollector<'_>, is_enabled: When, informer: Harm) {
+fn add_capacity_needs(needs: &mut NeedCollector<'_>, is_enabled: Likelihood, informer: Impact) {
     // capacity.go prepare, syncCapacity and deleteCapacity make these requests.
     let namespace = needs.container.variable("NAMESPACE").given().map(str::to_owned);
     let whole_namespace = Scope::Namespace(namespace.clone());
@@ -132,11 +136,12 @@ fn add_capacity_needs(needs: &mut NeedCollector<'_>, is_enabled: When, informer:
         Setting::Given(level) => level.parse::<i32>().ok(),
         Setting::Hidden => None,
     };
-    let level_is_at_least =
-        |minimum| is_enabled.and(When::from_setting(owner_level.map(|level| level >= minimum)));
+    let level_is_at_least = |minimum| {
+        is_enabled.and(Likelihood::from_setting(owner_level.map(|level| level >= minimum)))
+    };
     let one_object = Scope::Object(namespace, None);
     needs.add_in(one_object.clone(), level_is_at_least(0), Fails, "pods", &["get"]);
-    let has_replica_set = When::from_bool(needs.workload.object["kind"] == "Deployment");
+    let has_replica_set = Likelihood::from_bool(needs.workload.object["kind"] == "Deployment");
     let gets_replica_set = level_is_at_least(2).and(has_replica_set);
     needs.add_in(one_object, gets_replica_set, Fails, "replicasets.apps", &["get"]);
 }
@@ -160,7 +165,8 @@ fn add_resizer_needs(needs: &mut NeedCollector<'_>, version: Version) {
     // controller/controller.go NewResizeController creates these informers, and Run waits for them.
     needs.add(Always, informer, PVS, LIST_WATCH);
     needs.add(Always, informer, PVCS, LIST_WATCH);
-    let may_expand = When::from_bool(needs.driver.declared.expansion() != Some(false));
+    let may_expand =
+        Likelihood::from_bool(needs.driver.capabilities.expands_volumes() != Some(false));
     let watches_pods = needs.flag_is_on("handle-volume-inuse-error", true).and(may_expand);
     needs.add(watches_pods, informer, "pods", LIST_WATCH);
     needs.add(Always, Degrades, EVENTS, &["create", "patch"]);
@@ -170,23 +176,23 @@ fn add_resizer_needs(needs: &mut NeedCollector<'_>, version: Version) {
 
     // modifycontroller/controller.go NewModifyController creates an informer for
     // VolumeAttributesClasses. Volume expansion does not wait for this informer.
-    let has_gate = When::from_bool(version >= (1, 10, 0));
+    let has_gate = Likelihood::from_bool(version >= (1, 10, 0));
     let gate_is_on = needs.gate_is_on_in(version, "VolumeAttributesClass").and(has_gate);
-    let has_class = When::from_bool(needs.driver.has_class("VolumeAttributesClass"));
+    let has_class = Likelihood::from_bool(needs.driver.has_class("VolumeAttributesClass"));
     let modifies_volumes = needs.driver_declares(Rpc::ModifyVolume, has_class);
     needs.add(gate_is_on.and(modifies_volumes), informer, ATTRIBUTES_CLASSES, LIST_WATCH);
     // Before 2.1, main.go starts the modify controller for every driver.
     let if_unknown = Likely(
         "the driver declares MODIFY_VOLUME, because the feature gate VolumeAttributesClass is on",
     );
-    let always_starts = When::from_bool(version < (2, 1, 0));
+    let always_starts = Likelihood::from_bool(version < (2, 1, 0));
     let starts_controller = needs.driver_declares(Rpc::ModifyVolume, if_unknown).or(always_starts);
     needs.add(gate_is_on.and(starts_controller), Degrades, ATTRIBUTES_CLASSES, LIST_WATCH);
 }
 
 fn add_snapshotter_needs(needs: &mut NeedCollector<'_>, version: Version) {
-    let since = |first: Version| When::from_bool(version >= first);
-    let before = |first: Version| When::from_bool(version < first);
+    let since = |first: Version| Likelihood::from_bool(version >= first);
+    let before = |first: Version| Likelihood::from_bool(version < first);
     let informer = Informer { streams: version >= (8, 5, 0) };
     // snapshot_controller_base.go Run waits for these informers.
     needs.add(Always, informer, SNAPSHOT_CONTENTS, LIST_WATCH);
@@ -211,15 +217,15 @@ fn add_snapshotter_needs(needs: &mut NeedCollector<'_>, version: Version) {
 ///
 /// `informer` says how badly this version of csi-snapshotter fails without the verb `list` or
 /// `watch`.
-fn add_group_snapshot_needs(needs: &mut NeedCollector<'_>, version: Version, informer: Harm) {
-    let since = |first: Version| When::from_bool(version >= first);
-    let before = |first: Version| When::from_bool(version < first);
+fn add_group_snapshot_needs(needs: &mut NeedCollector<'_>, version: Version, informer: Impact) {
+    let since = |first: Version| Likelihood::from_bool(version >= first);
+    let before = |first: Version| Likelihood::from_bool(version < first);
     let is_enabled = if version < (8, 2, 0) {
         needs.flag_is_on("enable-volume-group-snapshots", false).and(since((7, 0, 0)))
     } else {
         needs.gate_is_on_in(version, "CSIVolumeGroupSnapshot")
     };
-    let has_class = When::from_bool(needs.driver.has_class("VolumeGroupSnapshotClass"));
+    let has_class = Likelihood::from_bool(needs.driver.has_class("VolumeGroupSnapshotClass"));
 
     // snapshot_controller_base.go Run also waits for these informers, so a missing permission
     // blocks the snapshots of single volumes too. Since 8.7, main.go

@@ -22,19 +22,19 @@ pub struct Argument {
     /// The value after `=` or in the next word, or `None` if the flag has no value.
     pub value: Option<String>,
     /// Whether a positional argument precedes the flag on the command line.
-    pub follows_word: bool,
+    pub follows_positional: bool,
 }
 
 impl Syntax {
     /// Returns the command-line syntax of an upstream sidecar: GNU syntax (pflag) for
     /// external-provisioner, and the syntax of Go's package `flag` for the others.
-    pub fn of(job: Job) -> Self {
+    pub fn for_job(job: Job) -> Self {
         if job == Job::Provisioner { Self::Gnu } else { Self::Go }
     }
 }
 
 /// Splits a command line into its flags and its positional arguments.
-pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>) {
+pub fn split_command_line(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>) {
     let mut flags = Vec::new();
     let mut positional_words = Vec::new();
     let mut remaining = arguments.iter().map(String::as_str).peekable();
@@ -54,7 +54,7 @@ pub fn split(arguments: &[String], syntax: Syntax) -> (Vec<Argument>, Vec<&str>)
         flags.push(Argument {
             name: name.to_owned(),
             value: value.map(str::to_owned),
-            follows_word: !positional_words.is_empty(),
+            follows_positional: !positional_words.is_empty(),
         });
     }
     (flags, positional_words)
@@ -74,7 +74,7 @@ fn takes_as_value(flag_name: &str, next_word: &str) -> bool {
 /// Returns the flag name at the start of an argument, such as `--timeout` for `--timeout=1s`.
 ///
 /// The name ends before the first character that is not a letter, a digit, `-`, `_` or `.`.
-pub fn leading_name(argument: &str) -> &str {
+pub fn leading_flag_name(argument: &str) -> &str {
     let ends_name = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
     argument.split(ends_name).next().unwrap_or_default()
 }
@@ -83,7 +83,7 @@ pub fn leading_name(argument: &str) -> &str {
 /// `1m30s`.
 ///
 /// `kind` is the type of the flag, as in [`Flag::kind`]. Returns `None` if Go rejects the value.
-pub fn normalize(kind: &str, text: &str) -> Option<String> {
+pub fn normalize_value(kind: &str, text: &str) -> Option<String> {
     let normalized = match kind {
         "bool" | "gate" => boolean(text)?.to_string(),
         "int" => parse_integer(text)?.to_string(),
@@ -177,7 +177,7 @@ mod tests {
             hours in 0..9999_u64,
         ) {
             let text = format!("{hours}h{micros}us");
-            let normalized = normalize("time", &text).unwrap();
+            let normalized = normalize_value("time", &text).unwrap();
             let parsed_by_agent = csi_identity::parse_duration(&normalized);
             prop_assert_eq!(parsed_by_agent.ok(), parse_duration(&text));
         }

@@ -45,7 +45,7 @@ impl Translation {
         validate: Validate<'_>,
     ) -> Result<Self, String> {
         let mut translation = Self { jobs: vec![job], ..Self::default() };
-        let (flags, positional_words) = go::split(arguments, Syntax::of(job));
+        let (flags, positional_words) = go::split_command_line(arguments, Syntax::for_job(job));
         for argument in &flags {
             translation.translate_argument(job, argument, validate)?;
         }
@@ -97,7 +97,8 @@ impl Translation {
         validate: Validate<'_>,
     ) -> Result<(), String> {
         let flags_with_name = || Flag::named(&argument.name);
-        let is_lenient = argument.follows_word || flags_with_name().any(|flag| flag.is_lenient);
+        let is_lenient =
+            argument.follows_positional || flags_with_name().any(|flag| flag.is_lenient);
 
         let Some(flag) = flags_with_name().find(|flag| flag.is_for(job)) else {
             let is_of_other_controller = job.is_controller()
@@ -145,7 +146,8 @@ impl Translation {
             None if kind == "bool" => "true",
             None => return Err(format!("--{name} needs a value")),
         };
-        let value = go::normalize(kind, given_value).unwrap_or_else(|| given_value.to_owned());
+        let value =
+            go::normalize_value(kind, given_value).unwrap_or_else(|| given_value.to_owned());
         let agent_flag = if agent == "*" { name } else { agent };
 
         // A zero timeout and an empty optional value both restore the default.

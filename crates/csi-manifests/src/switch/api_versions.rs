@@ -77,8 +77,8 @@ impl VersionedSidecar<'_> {
     /// support.
     fn check_group_snapshots(&self) -> Result<(), String> {
         let flags = &self.sidecar.flags;
-        let may_be_on = flags.switch("enable-volume-group-snapshots", false) != Some(false)
-            || flags.gate("CSIVolumeGroupSnapshot", false) != Some(false);
+        let may_be_on = flags.bool_value("enable-volume-group-snapshots", false) != Some(false)
+            || flags.gate_is_on("CSIVolumeGroupSnapshot", false) != Some(false);
         if !may_be_on || self.version >= (8, 4, 0) {
             return Ok(());
         }
@@ -92,8 +92,9 @@ impl VersionedSidecar<'_> {
     /// Fails if the sidecar may use an alpha or beta API for VolumeAttributesClasses, unless the
     /// cluster is known to serve v1.
     fn check_attributes_classes(&self) -> Result<(), String> {
-        let first_with_v1 = if self.sidecar.does(Job::Resizer) { (2, 0, 0) } else { (6, 0, 0) };
-        let may_be_on = self.sidecar.gate_in(self.version, "VolumeAttributesClass") != Some(false);
+        let first_with_v1 = if self.sidecar.has_job(Job::Resizer) { (2, 0, 0) } else { (6, 0, 0) };
+        let may_be_on =
+            self.sidecar.gate_is_on_in(self.version, "VolumeAttributesClass") != Some(false);
         // With this variable, the sidecars that AWS builds use v1beta1 if the cluster lacks v1.
         let may_fall_back = match self.container.variable("ENABLE_VAC_FALLBACK") {
             Setting::Given(value) => value != "false",
@@ -113,7 +114,7 @@ impl VersionedSidecar<'_> {
     /// Fails if the provisioner may publish CSIStorageCapacities with an alpha or beta API, unless
     /// the cluster is known to serve v1.
     fn check_capacities(&self) -> Result<(), String> {
-        let may_be_on = self.sidecar.flags.switch("enable-capacity", false) != Some(false);
+        let may_be_on = self.sidecar.flags.bool_value("enable-capacity", false) != Some(false);
         // Since v3.2, the provisioner uses v1 and falls back to v1beta1 in an old cluster. These
         // versions therefore stay only if the user states an old Kubernetes version.
         if may_be_on && (self.version < (3, 2, 0) || self.options.kube_version.is_some()) {
@@ -132,8 +133,10 @@ impl VersionedSidecar<'_> {
             return Ok(());
         }
         let driver = self.installation.driver_of(self.workload);
-        let of_driver = driver.doing(Job::Snapshotter).map(|(_, container, _)| container);
-        let of_pod = self.workload.doing(Job::Snapshotter).map(|(container, _)| container);
+        let of_driver =
+            driver.containers_with_job(Job::Snapshotter).map(|(_, container, _)| container);
+        let of_pod =
+            self.workload.containers_with_job(Job::Snapshotter).map(|(container, _)| container);
         let stated_version = self.options.versions.get(&Job::Snapshotter).copied();
         for snapshotter in of_driver.chain(of_pod) {
             let version = stated_version.or(snapshotter.image.version());

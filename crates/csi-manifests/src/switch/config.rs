@@ -8,7 +8,7 @@ use super::pod::containers_mut;
 use super::summary::WorkloadNotes;
 use super::{Format, Options, prepend_if_missing};
 use crate::objects::{entries, name, text};
-use crate::paths::clean;
+use crate::paths::normalize_path;
 use crate::sidecars::Job;
 use crate::workload::{Container, Workload};
 
@@ -85,7 +85,7 @@ impl Config {
     fn mount_in_container(&self, container: &mut Value) -> Result<(), String> {
         let is_other_config_mount = |mount: &Value| {
             mount["name"] != CONFIG_VOLUME
-                && clean(text(&mount["mountPath"])).starts_with(CONFIG_DIRECTORY)
+                && normalize_path(text(&mount["mountPath"])).starts_with(CONFIG_DIRECTORY)
         };
         if has_variable(container, "CSI_IDENTITY_CONFIG")
             || entries(&container["volumeMounts"]).iter().any(is_other_config_mount)
@@ -99,7 +99,7 @@ impl Config {
         prepend_if_missing(&mut container["volumeMounts"], mount);
 
         let sidecar = Container::new(container, None).sidecar;
-        let is_registrar = sidecar.is_some_and(|sidecar| sidecar.does(Job::Registrar));
+        let is_registrar = sidecar.is_some_and(|sidecar| sidecar.has_job(Job::Registrar));
         if is_registrar && self.has_registrar_settings() {
             add_node_and_pod_name(container);
         }

@@ -5,7 +5,9 @@ use std::{fmt, io};
 
 use serde_json::Value;
 
-use crate::objects::{self, entries, invalid, is_marker, items, label, namespace};
+use crate::objects::{
+    self, entries, invalid_data, is_document_marker, kind_and_name, namespace, objects_in_document,
+};
 
 /// The YAML or JSON documents of one or more manifest files, in which the function `switch`
 /// replaces the sidecars.
@@ -33,11 +35,11 @@ impl Documents {
     ///
     /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
-        for (lines_before, text) in objects::split(file) {
+        for (lines_before, text) in objects::split_documents(file) {
             let values = if objects::is_crd(&text) {
                 Ok(Vec::new())
             } else {
-                objects::parse(&text, lines_before)
+                objects::parse_documents(&text, lines_before)
             };
             // This check comes before the syntax error, because its message is more helpful.
             objects::reject_unrendered(&text, values.as_deref().ok())?;
@@ -104,7 +106,7 @@ impl fmt::Display for Documents {
             // A first document in JSON needs a marker if more documents follow, because kubectl
             // reads the whole file as JSON if the file starts with a brace.
             let needs_marker = index > 0 || (!is_last && text.trim_start().starts_with('{'));
-            let marker = if needs_marker && !is_marker(text) { "---\n" } else { "" };
+            let marker = if needs_marker && !is_document_marker(text) { "---\n" } else { "" };
             let newline = if is_last || text.ends_with('\n') { "" } else { "\n" };
             write!(f, "{marker}{text}{newline}")?;
         }
@@ -115,7 +117,7 @@ impl fmt::Display for Documents {
 impl Document {
     /// Returns the objects in the document, with each List replaced by its items.
     fn objects_mut(&mut self) -> impl Iterator<Item = &mut Value> {
-        self.values.iter_mut().flat_map(items)
+        self.values.iter_mut().flat_map(objects_in_document)
     }
 
     /// Regenerates the text of the document from its values.
@@ -137,7 +139,7 @@ pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
     // Block scalars would fold long arguments into several lines.
     options.prefer_block_scalars = false;
     serde_saphyr::to_string_with_options(value, options)
-        .map_err(|error| invalid(format!("cannot write {}: {error}", label(value))))
+        .map_err(|error| invalid_data(format!("cannot write {}: {error}", kind_and_name(value))))
 }
 
 /// Returns the `objects`, followed by the added objects that do not exist yet.
@@ -145,7 +147,7 @@ pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
 /// If an added object has the kind, name and namespace of an existing object, the two are merged:
 /// a ConfigMap gets the new data, and a role gets the rules that it lacks.
 fn merge_added_objects(objects: &[Value], added_objects: Vec<Value>) -> Vec<Value> {
-    let identity = |object: &Value| (label(object), namespace(object).map(str::to_owned));
+    let identity = |object: &Value| (kind_and_name(object), namespace(object).map(str::to_owned));
     let mut index_by_identity: HashMap<_, _> = objects.iter().map(identity).zip(0..).collect();
     let mut merged = objects.to_vec();
     for added in added_objects {

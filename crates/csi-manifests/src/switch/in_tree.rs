@@ -27,10 +27,10 @@ pub(super) fn in_tree_volume_risk(
     workload: &Workload<'_>,
 ) -> Option<&'static str> {
     let driver_names = possible_driver_names(installation, workload);
-    let has_unsupported_name = UNSUPPORTED_DRIVERS
-        .iter()
-        .any(|driver| driver_names.contains(driver) || workload.mentioned().contains(*driver));
-    let has_unsupported_container = workload.drivers().any(|container| {
+    let has_unsupported_name = UNSUPPORTED_DRIVERS.iter().any(|driver| {
+        driver_names.contains(driver) || workload.mentioned_words().contains(*driver)
+    });
+    let has_unsupported_container = workload.driver_candidates().any(|container| {
         UNSUPPORTED_DRIVER_WORDS
             .into_iter()
             .any(|word| container.image.repository.contains(word) || container.name.contains(word))
@@ -40,7 +40,8 @@ pub(super) fn in_tree_volume_risk(
     }
     // An image without a tag does not identify the driver, because all images of an OpenShift
     // release have the same name, and differ only in their digests.
-    let has_tagged_image = workload.drivers().any(|container| !container.image.tag.is_empty());
+    let has_tagged_image =
+        workload.driver_candidates().any(|container| !container.image.tag.is_empty());
     if driver_names.is_empty() && !has_tagged_image {
         return Some(
             "the manifests do not show the driver, and in-tree volumes of Azure File, Cinder, Portworx and \

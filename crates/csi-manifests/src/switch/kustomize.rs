@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use super::documents::to_yaml;
 use super::pod::CONTAINER_LISTS;
-use crate::objects::{entries, label, name, namespace};
+use crate::objects::{entries, kind_and_name, name, namespace};
 
 /// The first lines of the generated kustomize Component.
 const COMPONENT_HEADER: &str = "\
@@ -60,7 +60,8 @@ fn patch_target(workload: &Value, all_objects: &[Value]) -> String {
     // kustomize reads the name as a regular expression, so each dot is escaped.
     let name_pattern = json!(name(workload).replace('.', "[.]"));
     let mut fields = format!("kind: {}, name: {name_pattern}", workload["kind"]);
-    let objects_with_name = all_objects.iter().filter(|object| label(object) == label(workload));
+    let objects_with_name =
+        all_objects.iter().filter(|object| kind_and_name(object) == kind_and_name(workload));
     let is_ambiguous = objects_with_name.count() > 1;
     if is_ambiguous && let Some(namespace) = namespace(workload) {
         fields += &format!(", namespace: {}", json!(namespace));

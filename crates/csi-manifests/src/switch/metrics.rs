@@ -11,7 +11,7 @@ use super::summary::WorkloadNotes;
 use crate::command_line::Setting;
 use crate::installation::Installation;
 use crate::objects::{entries, name, text};
-use crate::recognition::{Origin, Sidecar};
+use crate::recognition::{Implementation, Sidecar};
 use crate::workload::{Container, Workload};
 
 /// The pod label by which csi-identity's Prometheus PodMonitor finds the pods with metrics ports.
@@ -148,13 +148,13 @@ fn note_missing_ports(controllers: &[(&Container<'_>, &Sidecar)], notes: &mut Wo
 fn unused_metrics_flag(sidecar: &Sidecar) -> Option<&'static str> {
     let metrics_path = sidecar.flags.get("metrics-path");
     let has_default_path = matches!(metrics_path, Setting::Absent | Setting::Given("/metrics"));
-    if sidecar.origin != Origin::StandIn || !has_default_path {
+    if sidecar.origin != Implementation::ReplacementImage || !has_default_path {
         return None;
     }
     // A flag with an empty value counts as used, because it would override the flag that we add.
     ["metrics-address", "http-endpoint"]
         .into_iter()
-        .find(|flag| sidecar.flags.all(flag).next().is_none())
+        .find(|flag| sidecar.flags.all_values(flag).next().is_none())
 }
 
 /// Adds the flag for a metrics port to a container's `command`, and declares the port in `ports`.
@@ -180,7 +180,7 @@ fn has_metrics_port(container: &Value) -> bool {
 }
 
 fn uses_host_network(workload: &Workload<'_>) -> bool {
-    workload.pod["hostNetwork"] == true
+    workload.pod_spec["hostNetwork"] == true
 }
 
 /// Returns the ports that a workload may use: every number up to 65535 that occurs anywhere in its

@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 
 use super::Options;
 use super::summary::WorkloadNotes;
-use crate::index::Index;
+use crate::index::ObjectIndex;
 use crate::installation::Driver;
-use crate::objects::{entries, label, name, namespace, of_kind, text};
-use crate::rbac::{Account, Scope, Verdict, split_resource};
-use crate::required_permissions::{self, LEASES, Need, When};
+use crate::objects::{entries, kind_and_name, name, namespace, of_kind, text};
+use crate::rbac::{AccountPermissions, Scope, Verdict, split_resource};
+use crate::required_permissions::{
+    LEASES, Likelihood, RequiredPermission, additional_permissions, required_permissions,
+};
 use crate::workload::Workload;
 
 /// The prefix of the name of each RBAC role and binding that the command `csi-identity switch`
@@ -27,7 +29,7 @@ type VerbsByResource = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
 /// An RBAC permission that a container needs after its sidecar is replaced with csi-identity.
 struct ContainerNeed {
-    need: Need,
+    need: RequiredPermission,
     /// Whether the container that needs the permission is a provisioner, attacher, resizer or
     /// snapshotter, and not a node registrar.
     is_for_controller: bool,
@@ -35,10 +37,10 @@ struct ContainerNeed {
 
 /// Compares the RBAC permissions that one workload needs with the permissions that it has.
 struct PermissionCheck<'a> {
-    objects: &'a Index<'a>,
+    objects: &'a ObjectIndex<'a>,
     workload: &'a Workload<'a>,
     /// The permissions that the manifests give to the workload's service account.
-    account: Account<'a>,
+    account: AccountPermissions<'a>,
     /// The workload's namespace according to its manifest or the flag `--namespace`, or `None` if
     /// neither has it.
     stated_namespace: Option<&'a str>,
@@ -53,8 +55,8 @@ struct PermissionCheck<'a> {
 /// Helm hooks are omitted, because Helm may delete the role of a hook while the driver runs. The
 /// roles that an earlier run of `csi-identity switch` has added are omitted too, so that a second
 /// run has the same result as the first.
-pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
-    Index::new(objects, |object| {
+pub(super) fn index_lasting_objects(objects: &[Value]) -> ObjectIndex<'_> {
+    ObjectIndex::new(objects, |object| {
         let is_helm_hook = !object["metadata"]["annotations"]["helm.sh/hook"].is_null();
         let is_from_switch = name(object).starts_with(ROLE_NAME_PREFIX);
         !is_helm_hook && !is_from_switch
@@ -67,14 +69,14 @@ pub(super) fn index_lasting_objects(objects: &[Value]) -> Index<'_> {
 /// Fails if the namespace of a new role is unknown. Also fails if csi-identity's configuration file
 /// makes a node pod use the Kubernetes API, but the pod lacks its own service account or a token.
 pub(super) fn missing_roles_and_bindings(
-    objects: &Index<'_>,
+    objects: &ObjectIndex<'_>,
     driver: Driver<'_>,
     workload: &Workload<'_>,
     options: &Options,
     notes: &mut WorkloadNotes,
 ) -> Result<Vec<Value>, String> {
     let stated_namespace = workload.namespace.or(options.namespace.as_deref());
-    let account = Account::new(objects, workload.service_account(), stated_namespace);
+    let account = AccountPermissions::new(objects, workload.service_account(), stated_namespace);
     let mut check =
         PermissionCheck { objects, workload, account, stated_namespace, doubts: BTreeSet::new() };
     let needs = check.collect_needs(driver, options)?;
@@ -87,7 +89,7 @@ pub(super) fn missing_roles_and_bindings(
     for (role_namespace, rules) in rules_by_namespace {
         let account_namespace = check.account_namespace()?;
         let [role, binding] = role_and_binding(workload, account_namespace, role_namespace, &rules);
-        notes.changes.push(format!("{} adds {}", label(&role), describe_rules(&rules)));
+        notes.changes.push(format!("{} adds {}", kind_and_name(&role), describe_rules(&rules)));
         added_objects.extend([role, binding]);
     }
     Ok(added_objects)
@@ -123,12 +125,8 @@ impl<'a> PermissionCheck<'a> {
                 continue;
             }
             let mut needs =
-                required_permissions::of(driver, workload, container, sidecar).unwrap_or_default();
-            needs.extend(required_permissions::beyond_manifests(
-                sidecar,
-                publishes_identity,
-                removes_taint,
-            ));
+                required_permissions(driver, workload, container, sidecar).unwrap_or_default();
+            needs.extend(additional_permissions(sidecar, publishes_identity, removes_taint));
             if !is_for_controller && !needs.is_empty() && !self.has_own_account_and_token() {
                 return Err("publish_identity and startup_taint need a pod with its own service account and a mounted token".to_owned());
             }
@@ -160,7 +158,7 @@ impl<'a> PermissionCheck<'a> {
             let may_be_granted_elsewhere =
                 *is_for_controller && !self.allows_any_verb(&["get", "watch", "update"], need);
             for verb in need.verbs {
-                match self.account.may(verb, need.resource, &need.scope) {
+                match self.account.authorize(verb, need.resource, &need.scope) {
                     Verdict::Allowed => {}
                     Verdict::Unknown(reason) if may_be_granted_elsewhere => {
                         self.doubts.insert(reason);
@@ -185,29 +183,29 @@ impl<'a> PermissionCheck<'a> {
 
     /// Whether the command `csi-identity switch` should add this RBAC permission to a generated
     /// role if the service account lacks the permission.
-    fn should_grant(&self, need: &Need) -> bool {
+    fn should_grant(&self, need: &RequiredPermission) -> bool {
         // The upstream sidecars read the same Secrets, and only an administrator should grant
         // access to Secrets.
         if need.resource == "secrets" {
             return false;
         }
         // A chart that creates its own Leases may deliberately allow access to only those Leases.
-        if need.resource == LEASES && self.objects.has("Lease") {
+        if need.resource == LEASES && self.objects.has_kind("Lease") {
             return false;
         }
         // The upstream sidecar would need the resource too, so the chart's existing rules show
         // whether the feature is used.
-        if matches!(need.when, When::Unknown(_)) {
+        if matches!(need.likelihood, Likelihood::Unknown(_)) {
             return self.allows_any_verb(&["watch", "update"], need);
         }
         true
     }
 
     /// Whether the service account may use at least one of these verbs on the resource of `need`.
-    fn allows_any_verb(&self, verbs: &[&str], need: &Need) -> bool {
-        verbs
-            .iter()
-            .any(|verb| self.account.may(verb, need.resource, &need.scope) == Verdict::Allowed)
+    fn allows_any_verb(&self, verbs: &[&str], need: &RequiredPermission) -> bool {
+        verbs.iter().any(|verb| {
+            self.account.authorize(verb, need.resource, &need.scope) == Verdict::Allowed
+        })
     }
 
     /// Returns the namespace of the workload's service account, or fails if the namespace is
@@ -264,7 +262,7 @@ fn role_and_binding(
 ) -> [Value; 2] {
     // The name includes the namespace, because two releases in one cluster must not share a
     // ClusterRole.
-    let kind_and_name = workload.label.replace('/', ":").to_lowercase();
+    let kind_and_name = workload.kind_and_name.replace('/', ":").to_lowercase();
     let name = format!("{ROLE_NAME_PREFIX}{account_namespace}:{kind_and_name}");
     let (kind, metadata) = match role_namespace {
         None => ("ClusterRole", json!({"name": name})),

@@ -102,7 +102,7 @@ fn unsupported_architecture_of_node_pods(
 ) -> Option<String> {
     let mut last_architecture = None;
     for other in installation.driver_of(workload).workloads() {
-        let is_node_pod = other.doing(Job::Registrar).next().is_some();
+        let is_node_pod = other.containers_with_job(Job::Registrar).next().is_some();
         if is_node_pod && !other.is_for_windows() {
             // One node pod that can run on amd64 or arm64 ends the search with `None`.
             let architecture = unsupported_architectures(other)?;
@@ -117,7 +117,7 @@ fn unsupported_architecture_of_node_pods(
 /// The values come from the `nodeSelector`. If the selector lacks the label, they come from the
 /// required node affinity.
 fn selected_label_values<'a>(workload: &Workload<'a>, label: &str) -> Vec<&'a str> {
-    let node_selector = workload.pod["nodeSelector"].as_object().into_iter().flatten();
+    let node_selector = workload.pod_spec["nodeSelector"].as_object().into_iter().flatten();
     let selected: Vec<_> = node_selector
         .filter(|(key, _)| is_node_label(key, label))
         .map(|(_, value)| text(value))
@@ -132,7 +132,7 @@ fn affinity_values<'a>(
     label: &str,
     operator: &str,
 ) -> impl Iterator<Item = &'a str> {
-    let affinity = &workload.pod["affinity"]["nodeAffinity"];
+    let affinity = &workload.pod_spec["affinity"]["nodeAffinity"];
     let required = &affinity["requiredDuringSchedulingIgnoredDuringExecution"];
     entries(&required["nodeSelectorTerms"])
         .iter()

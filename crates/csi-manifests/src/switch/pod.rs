@@ -17,7 +17,7 @@ use super::upstream_version::find_upstream_version;
 use super::{Format, Options};
 use crate::installation::Installation;
 use crate::objects::{entries, is_exported};
-use crate::recognition::{Origin, Sidecar};
+use crate::recognition::{Implementation, Sidecar};
 use crate::sidecars::{Job, Validate};
 use crate::workload::{Container, Workload};
 
@@ -178,13 +178,13 @@ impl<'a> PodSwitcher<'a> {
         agent_container: &Container<'_>,
         agent: &Sidecar,
     ) -> Option<&'a str> {
-        if agent.origin != Origin::Agent {
+        if agent.origin != Implementation::Agent {
             return None;
         }
         let (duplicate, _) = self.workload.sidecars().find(|(container, sidecar)| {
             container.name != agent_container.name
-                && sidecar.jobs.iter().any(|job| job.is_controller() && agent.does(*job))
-                && container.socket(sidecar) == agent_container.socket(agent)
+                && sidecar.jobs.iter().any(|job| job.is_controller() && agent.has_job(*job))
+                && container.socket_address(sidecar) == agent_container.socket_address(agent)
                 && container.spec["volumeMounts"] == agent_container.spec["volumeMounts"]
         })?;
         Some(duplicate.name)
@@ -254,13 +254,13 @@ fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
     let Some(&job) = sidecar.jobs.first() else {
         return Err("csi-identity has no replacement for this sidecar");
     };
-    if matches!(sidecar.origin, Origin::Agent | Origin::BuiltIn) {
+    if matches!(sidecar.origin, Implementation::Agent | Implementation::LinkedLibraries) {
         return Err("it already runs csi-identity");
     }
     if !sidecar.flags.is_hidden() {
         return Ok(job);
     }
-    if sidecar.origin == Origin::Other {
+    if sidecar.origin == Implementation::Unsupported {
         Err("its image is not a known upstream sidecar")
     } else {
         Err("another command starts it, or a variable hides its flags")
@@ -273,7 +273,7 @@ fn is_node_pod(workload: &Workload<'_>) -> bool {
     let owners = entries(&workload.object["metadata"]["ownerReferences"]);
     workload.object["kind"] == "DaemonSet"
         || owners.iter().any(|owner| owner["kind"] == "DaemonSet")
-        || workload.doing(Job::Registrar).next().is_some()
+        || workload.containers_with_job(Job::Registrar).next().is_some()
 }
 
 /// Adds instructions for the user about a workload whose manifest comes from `kubectl get`.

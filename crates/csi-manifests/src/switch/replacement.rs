@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use super::summary::WorkloadNotes;
 use super::upstream_version::{defaults_depend_on_version, earlier_defaults, to_arguments};
 use super::{Options, prepend_if_missing};
-use crate::command_line::{Flags, HIDDEN, Setting};
+use crate::command_line::{ContainerFlags, HIDDEN, Setting};
 use crate::objects::{entries, text};
-use crate::recognition::{REPLACES, Sidecar};
-use crate::sidecars::go::normalize;
+use crate::recognition::{REPLACED_IMAGE_VARIABLE, Sidecar};
+use crate::sidecars::go::normalize_value;
 use crate::sidecars::{Flag, Job, Translation, Validate, Version};
 use crate::workload::{Container, Workload};
 
@@ -77,9 +77,12 @@ impl<'a> Replacement<'a> {
         spec["image"] = options.image.as_str().into();
         // A failed rollback may have left our variable in the container, with an outdated value.
         if let Some(Value::Array(variables)) = spec.get_mut("env") {
-            variables.retain(|variable| variable["name"] != REPLACES);
+            variables.retain(|variable| variable["name"] != REPLACED_IMAGE_VARIABLE);
         }
-        prepend_if_missing(&mut spec["env"], json!({"name": REPLACES, "value": old_spec["image"]}));
+        prepend_if_missing(
+            &mut spec["env"],
+            json!({"name": REPLACED_IMAGE_VARIABLE, "value": old_spec["image"]}),
+        );
         Ok(Self { name, job, spec, translation, notes })
     }
 
@@ -94,7 +97,7 @@ impl<'a> Replacement<'a> {
     pub(super) fn keep_old_defaults(
         &mut self,
         version: Option<Version>,
-        flags: &Flags,
+        flags: &ContainerFlags,
     ) -> Result<(), ReplacementError> {
         let Some(version) = version else {
             if defaults_depend_on_version(self.job, flags) {
@@ -137,10 +140,10 @@ impl<'a> Replacement<'a> {
 
     /// Adds messages for the user if csi-identity may behave differently from the replaced
     /// `version` of the upstream sidecar, and no added flag corrects the difference.
-    fn note_version_differences(&mut self, version: Version, flags: &Flags) {
+    fn note_version_differences(&mut self, version: Version, flags: &ContainerFlags) {
         let name = self.name;
         let recovery_gate = "RecoverVolumeExpansionFailure";
-        let sets_recovery_gate = flags.gates().any(|(gate, _)| gate == recovery_gate);
+        let sets_recovery_gate = flags.feature_gates().any(|(gate, _)| gate == recovery_gate);
         if self.job == Job::Resizer && version < (1, 13, 0) && !sets_recovery_gate {
             let note =
                 format!("{name} gets {recovery_gate}=true, which was off by default before v1.13");
@@ -199,11 +202,11 @@ fn translate_arguments(
 
 /// Fails if a controller sidecar sets a feature gate that csi-identity does not know, or sets a
 /// gate to an unsupported value. Also fails if the feature gates cannot be read from the manifests.
-fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
+fn check_feature_gates(job: Job, flags: &ContainerFlags) -> Result<(), String> {
     if !job.is_controller() {
         return Ok(());
     }
-    for (name, value) in flags.gates() {
+    for (name, value) in flags.feature_gates() {
         if name.contains(HIDDEN) || value.contains(HIDDEN) {
             return Err("the manifests do not show its feature gates".to_owned());
         }
@@ -211,7 +214,7 @@ fn check_feature_gates(job: Job, flags: &Flags) -> Result<(), String> {
             return Err(format!("unknown feature gate {name}"));
         };
         let supports_only_default = gate.agent == "!";
-        let is_supported = normalize("gate", value)
+        let is_supported = normalize_value("gate", value)
             .is_some_and(|value| !supports_only_default || gate.default == Some(value.as_str()));
         if !is_supported {
             return Err(format!("the feature gate {name}={value} is not supported"));
@@ -226,7 +229,7 @@ fn check_run_as_user(workload: &Workload<'_>, container: &Value) -> Result<(), &
     // The security context of the container overrides the security context of the pod.
     let security_setting = |field: &str| {
         let of_container = &container["securityContext"][field];
-        let of_pod = &workload.pod["securityContext"][field];
+        let of_pod = &workload.pod_spec["securityContext"][field];
         if of_container.is_null() { of_pod } else { of_container }
     };
     if *security_setting("runAsNonRoot") == true && security_setting("runAsUser").is_null() {

@@ -2,9 +2,9 @@
 //! defaults of that version.
 
 use super::Options;
-use crate::command_line::Flags;
+use crate::command_line::ContainerFlags;
 use crate::image::parse_version;
-use crate::recognition::{Origin, Sidecar};
+use crate::recognition::{Implementation, Sidecar};
 use crate::sidecars::{Flag, Job, Version};
 use crate::workload::Container;
 
@@ -58,7 +58,7 @@ pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<FlagDefault> {
 
 /// Whether the sidecar relies on a default that differs between its versions: `flags` does not set
 /// a flag or feature gate whose default has changed.
-pub(super) fn defaults_depend_on_version(job: Job, flags: &Flags) -> bool {
+pub(super) fn defaults_depend_on_version(job: Job, flags: &ContainerFlags) -> bool {
     Flag::of(job).any(|flag| flag.earlier_default.is_some() && !flags.sets(flag))
 }
 
@@ -88,8 +88,8 @@ fn version_from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Vers
     let image = container.image;
     let (_, newest) = sidecar.jobs[0].known_versions();
     match sidecar.origin {
-        Origin::Unversioned => None,
-        Origin::StandIn => {
+        Implementation::Unversioned => None,
+        Implementation::ReplacementImage => {
             // A tag that starts with 0 can also be a vendor's tag, so the version must not be newer
             // than this release, unless the repository names csi-identity.
             let may_be_our_release = image.version() <= parse_version(env!("CARGO_PKG_VERSION"));

@@ -26,9 +26,9 @@ mod running_driver;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use csi_manifests::input::Input;
-use csi_manifests::installation::{Installation, Parser};
-use csi_manifests::objects::invalid;
+use csi_manifests::input::ManifestFiles;
+use csi_manifests::installation::{ArgumentValidator, Installation};
+use csi_manifests::objects::invalid_data;
 #[doc(hidden)]
 pub use csi_manifests::switch;
 
@@ -44,7 +44,7 @@ pub fn rules() -> impl Iterator<Item = &'static Rule> {
 /// The Kubernetes objects that deploy one or more drivers.
 #[derive(Clone, Default)]
 pub struct Manifests {
-    input: Input,
+    input: ManifestFiles,
     /// How long parsing the files took. The report includes this time.
     took: Duration,
 }
@@ -62,7 +62,7 @@ pub struct Options {
     /// The command line parser of the `csi-identity` CLI, which checks the arguments of containers
     /// that run csi-identity.
     #[doc(hidden)]
-    pub parser: Option<Parser>,
+    pub parser: Option<ArgumentValidator>,
 }
 
 impl Manifests {
@@ -138,9 +138,9 @@ pub fn check_with_notes(
     let started = Instant::now();
     let input = &manifests.input;
     let mut installation = Installation::new(&input.objects, driver.map(|driver| driver as _));
-    installation.losses = &input.losses;
+    installation.ignored_yaml = &input.ignored_yaml;
     installation.parser = options.parser;
-    if !installation.has_pod() {
+    if !installation.has_driver_pod() {
         return Err(no_driver_pod_error(input));
     }
     let mut locate = input.locator();
@@ -172,14 +172,14 @@ fn accepted_cases<'a>(skip: &'a [String], rule: &Rule) -> Vec<&'a str> {
 
 /// Returns the error for manifests without a pod of a CSI driver, with a hint about the likely
 /// cause.
-fn no_driver_pod_error(input: &Input) -> io::Error {
-    let hint = match input.losses.iter().find(|loss| !loss.is_override) {
-        Some(loss) => format!("at {}, {}", loss.location, loss.message),
+fn no_driver_pod_error(input: &ManifestFiles) -> io::Error {
+    let hint = match input.ignored_yaml.iter().find(|ignored| !ignored.is_override) {
+        Some(ignored) => format!("at {}, {}", ignored.location, ignored.message),
         None => "pass subdirectories too, or the output of `kubectl get -o yaml` if an operator \
                  creates the pods"
             .to_owned(),
     };
-    invalid(format!(
+    invalid_data(format!(
         "expected the pods of a CSI driver in the manifests, got {} other objects; {}",
         input.objects.len(),
         super::printable(&hint)

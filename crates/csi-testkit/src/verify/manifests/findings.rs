@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::verify::report::NOT_APPLICABLE;
 use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
-use csi_manifests::objects::label;
+use csi_manifests::objects::kind_and_name;
 
 /// The details of one finding in the manifests: the name by which `--skip` can suppress the
 /// finding, its location in the YAML, and its fix. `Display` shows the name.
@@ -53,7 +53,7 @@ pub(super) struct RuleFindings {
 impl FindingCase {
     /// Returns the `--skip` name and the YAML location for a finding about one Kubernetes object.
     pub(super) fn for_object(object: &Value) -> Self {
-        Self::named(label(object), None).located_at(object)
+        Self::named(kind_and_name(object), None).located_at(object)
     }
 
     /// Returns the `--skip` name and the YAML location for a finding about one container.
@@ -64,10 +64,10 @@ impl FindingCase {
     /// Returns the `--skip` name and the YAML location for a finding about the service account of a
     /// workload.
     pub(super) fn for_service_account(workload: &Workload<'_>) -> Self {
-        let Workload { object, pod, .. } = workload;
+        let Workload { object, pod_spec, .. } = workload;
         Self::for_object(object)
-            .located_at(&pod["serviceAccount"])
-            .located_at(&pod["serviceAccountName"])
+            .located_at(&pod_spec["serviceAccount"])
+            .located_at(&pod_spec["serviceAccountName"])
     }
 
     /// Returns the `--skip` name and the YAML location for a finding about a driver as a whole.

@@ -13,17 +13,17 @@ impl RunningDriver for Observation {
         Some(info.name.as_str()).filter(|name| !name.is_empty())
     }
 
-    fn controller(&self, rpc: ControllerRpc) -> Option<bool> {
+    fn has_controller_capability(&self, rpc: ControllerRpc) -> Option<bool> {
         let record = &self.controller.as_ref().unwrap_or(&self.plugin).controller;
         let has_no_controller = self.complete && record.is_served() == Some(false);
         record.declares(rpc).ok().or(has_no_controller.then_some(false))
     }
 
-    fn node(&self, rpc: NodeRpc) -> Option<bool> {
+    fn has_node_capability(&self, rpc: NodeRpc) -> Option<bool> {
         self.plugin.node.declares(rpc).ok()
     }
 
-    fn topology(&self) -> Option<bool> {
+    fn has_topology(&self) -> Option<bool> {
         let socket = self.controller.as_ref().unwrap_or(&self.plugin);
         socket.capabilities.declares(Service::VolumeAccessibilityConstraints).ok()
     }

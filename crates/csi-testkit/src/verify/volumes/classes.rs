@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use self::key_value_files::{KeyValueFile, StringMap};
 pub(super) use self::settings::RequestSettings;
-use csi_manifests::objects::{self, invalid};
+use csi_manifests::objects::{self, invalid_data};
 
 /// The parameters and secrets that the driver gets for volumes and snapshots. The default value has
 /// none.
@@ -130,11 +130,11 @@ impl Classes {
         if let Some(values) = key_value_files::read_assignments(text)? {
             return self.add_values(values, purpose);
         }
-        let documents = objects::read(text)?;
+        let documents = objects::parse_objects(text)?;
         match key_value_files::read_map(text, &documents)? {
             Some(KeyValueFile::Values(values)) => self.add_values(values, purpose),
             Some(KeyValueFile::ByRpc(_)) if !self.secrets_by_rpc.is_empty() => {
-                Err(invalid("expected one file with csi-sanity's secrets, got two"))
+                Err(invalid_data("expected one file with csi-sanity's secrets, got two"))
             }
             Some(KeyValueFile::ByRpc(secrets)) => {
                 self.secrets_by_rpc = secrets;
@@ -161,7 +161,7 @@ impl Classes {
             }
         };
         match parameters.replace(values) {
-            Some(_) => Err(invalid(
+            Some(_) => Err(invalid_data(
                 "expected one file of plain parameters, got two; secrets belong after --secrets, \
                  and the parameters of snapshots after --snapshot-class",
             )),
@@ -187,7 +187,7 @@ impl Classes {
                     }
                 }
                 "" if object.is_object() => {
-                    return Err(invalid(
+                    return Err(invalid_data(
                         "expected Kubernetes objects, or one map of plain keys and values, got a \
                          document without `kind`",
                     ));
@@ -202,7 +202,7 @@ impl Classes {
         let first_kind =
             documents.iter().map(|object| text_at(object, "/kind")).find(|kind| !kind.is_empty());
         let got = first_kind.map_or("no object".to_owned(), |kind| format!("the kind {kind:?}"));
-        Err(invalid(format!(
+        Err(invalid_data(format!(
             "expected a StorageClass, a VolumeSnapshotClass or a Secret, got {got}"
         )))
     }

@@ -6,9 +6,9 @@ use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::command_line::{HIDDEN, Setting};
 use csi_manifests::image::parse_version;
-use csi_manifests::installation::Parser;
+use csi_manifests::installation::ArgumentValidator;
 use csi_manifests::objects::text;
-use csi_manifests::recognition::{Job, Origin, Sidecar};
+use csi_manifests::recognition::{Implementation, Job, Sidecar};
 use csi_manifests::sidecars::go::{self, Argument};
 use csi_manifests::sidecars::{Flag, Translation};
 use csi_manifests::workload::{Container, Workload};
@@ -55,9 +55,9 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                     (Job::Attacher, "a beta API that Kubernetes 1.22 has removed"),
                     (Job::Snapshotter, "an API that the snapshot CRDs no longer serve"),
                 ] {
-                    for (container, sidecar) in workload.doing(job) {
+                    for (container, sidecar) in workload.containers_with_job(job) {
                         findings.fail_if(
-                            sidecar.origin == Origin::Other
+                            sidecar.origin == Implementation::Unsupported
                                 && !sidecar.flags.is_hidden()
                                 && !container.image.has_vendor_name(),
                             FindingCase::for_container(workload, container)
@@ -85,7 +85,7 @@ fn has_hidden_part(argument: &str) -> bool {
 /// Whether Go's flag parser rejects `value` for a flag of the type `kind`. Returns false if the
 /// manifests do not show the whole value, for example because it comes from a variable.
 fn is_invalid_value(kind: &str, value: &str) -> bool {
-    !has_hidden_part(value) && go::normalize(kind, value.trim_start_matches('-')).is_none()
+    !has_hidden_part(value) && go::normalize_value(kind, value.trim_start_matches('-')).is_none()
 }
 
 /// Reports the command line arguments that one sidecar would reject. The sidecar's image decides
@@ -94,24 +94,27 @@ fn check_arguments(
     workload: &Workload<'_>,
     container: &Container<'_>,
     sidecar: &Sidecar,
-    parser: Option<Parser>,
+    parser: Option<ArgumentValidator>,
     findings: &mut RuleFindings,
 ) {
-    if sidecar.origin == Origin::BuiltIn {
+    if sidecar.origin == Implementation::LinkedLibraries {
         return;
     }
     let Some(&job) = sidecar.jobs.first() else { return };
     if sidecar.flags.is_hidden() {
-        findings.not_tested(format!("the manifests do not show all flags of {}", workload.label));
+        findings.not_tested(format!(
+            "the manifests do not show all flags of {}",
+            workload.kind_and_name
+        ));
         return;
     }
     let case = FindingCase::for_container(workload, container);
     match sidecar.origin {
-        Origin::Other => findings.not_tested(format!(
+        Implementation::Unsupported => findings.not_tested(format!(
             "the rules do not know the sidecar version in {}",
             text(&container.spec["image"])
         )),
-        Origin::Agent | Origin::StandIn => {
+        Implementation::Agent | Implementation::ReplacementImage => {
             check_csi_identity_arguments(&case, container, sidecar, parser, findings);
         }
         _ => check_upstream_arguments(&case, container, sidecar, job, findings),
@@ -124,11 +127,11 @@ fn check_csi_identity_arguments(
     case: &FindingCase,
     container: &Container<'_>,
     sidecar: &Sidecar,
-    parser: Option<Parser>,
+    parser: Option<ArgumentValidator>,
     findings: &mut RuleFindings,
 ) {
-    let is_agent = sidecar.origin == Origin::Agent;
-    let is_known = container.image.is_ours()
+    let is_agent = sidecar.origin == Implementation::Agent;
+    let is_known = container.image.is_csi_identity()
         && container.image.version() <= parse_version(env!("CARGO_PKG_VERSION"));
     if is_agent && (parser.is_none() || !(is_known || container.is_switched)) {
         return findings.not_tested(format!(
@@ -156,13 +159,15 @@ fn check_csi_identity_arguments(
     let Err(mut reason) = result else { return findings.pass() };
     // The text after the name of a malformed flag may be a password, so it is removed.
     for flag in &sidecar.flags.values {
-        let word = go::leading_name(&flag.name);
+        let word = go::leading_flag_name(&flag.name);
         if word != flag.name {
             reason = reason.replace(&flag.name, &format!("{word}..."));
         }
     }
     let rejected_flag = reason.split([' ', '\'', ':', '=', '[']).find(|word| word.starts_with('-'));
-    let case = case.clone().located_at_key(container.argument(rejected_flag.unwrap_or_default()));
+    let case = case
+        .clone()
+        .located_at_key(container.argument_with_flag(rejected_flag.unwrap_or_default()));
     findings.fail(case, format!("{} rejects its arguments: {reason}", container.name));
 }
 
@@ -175,7 +180,8 @@ fn check_upstream_arguments(
     findings: &mut RuleFindings,
 ) {
     findings.pass();
-    let has_version = sidecar.origin != Origin::Unversioned && !container.image.has_vendor_name();
+    let has_version =
+        sidecar.origin != Implementation::Unversioned && !container.image.has_vendor_name();
     // A vendor's build, which has a suffix in its tag, may have additional flags.
     let may_have_more_flags =
         !has_version || sidecar.has_unknown_version() || container.image.tag.contains(['-', '_']);
@@ -213,7 +219,7 @@ impl UpstreamSidecar<'_> {
     /// Whether this version of the sidecar has a flag. Returns true if the version is unknown.
     fn has_flag(&self, flag: &Flag) -> bool {
         match self.sidecar.origin {
-            Origin::Upstream(version) if self.has_version => {
+            Implementation::Upstream(version) if self.has_version => {
                 flag.exists_upstream(self.job, version)
             }
             _ => true,
@@ -231,8 +237,8 @@ impl UpstreamSidecar<'_> {
                 )),
                 FlagCheck::Rejected(problem) => {
                     // The text after the name of a malformed flag may be a password.
-                    let case = case.clone().with_suffix(go::leading_name(name));
-                    let case = case.located_at_key(self.container.argument(name));
+                    let case = case.clone().with_suffix(go::leading_flag_name(name));
+                    let case = case.located_at_key(self.container.argument_with_flag(name));
                     findings.fail(case, format!("{release} {problem}"));
                 }
             }
@@ -241,8 +247,8 @@ impl UpstreamSidecar<'_> {
 
     /// Decides whether the sidecar accepts one flag with this value.
     fn check_flag(&self, name: &str, value: &str) -> FlagCheck {
-        let word = go::leading_name(name);
-        let argument = text(self.container.argument(name));
+        let word = go::leading_flag_name(name);
+        let argument = text(self.container.argument_with_flag(name));
         let has_one_dash = name.len() > 1 && argument.starts_with(&format!("-{name}"));
         // The provisioner parses its flags with pflag, where one dash starts a short flag.
         let is_read_as_short_flag = self.job == Job::Provisioner && has_one_dash;
@@ -291,7 +297,7 @@ impl UpstreamSidecar<'_> {
             return;
         }
         let release = &self.release;
-        for (name, value) in self.sidecar.flags.gates() {
+        for (name, value) in self.sidecar.flags.feature_gates() {
             if name.contains(HIDDEN) {
                 continue;
             }
@@ -311,8 +317,10 @@ impl UpstreamSidecar<'_> {
             } else {
                 continue;
             };
-            let case =
-                case.clone().with_suffix(name).located_at(self.container.argument("feature-gates"));
+            let case = case
+                .clone()
+                .with_suffix(name)
+                .located_at(self.container.argument_with_flag("feature-gates"));
             findings.fail(case, format!("{release} {problem} the feature gate {name}"));
         }
     }
@@ -336,10 +344,10 @@ fn check_required_variables(
     findings: &mut RuleFindings,
 ) {
     let is_at_least = |job, min_version| {
-        sidecar.does(job)
+        sidecar.has_job(job)
             && match sidecar.origin {
-                Origin::Upstream(version) => version >= min_version,
-                other => other == Origin::Unversioned,
+                Implementation::Upstream(version) => version >= min_version,
+                other => other == Implementation::Unversioned,
             }
     };
     let is_provisioner = is_at_least(Job::Provisioner, (2, 2, 0));
@@ -352,12 +360,13 @@ fn check_required_variables(
         (is_provisioner && has_owner, "enable-capacity", "POD_NAME", "metadata.name"),
     ] {
         if applies
-            && sidecar.flags.switch(flag, false) == Some(true)
+            && sidecar.flags.bool_value(flag, false) == Some(true)
             && container.variable(variable) == Setting::Absent
         {
             let entry =
                 format!("- name: {variable}\n  valueFrom: {{fieldRef: {{fieldPath: {field}}}}}");
-            let case = case.clone().with_suffix(variable).located_at(container.argument(flag));
+            let case =
+                case.clone().with_suffix(variable).located_at(container.argument_with_flag(flag));
             findings.fail(
                 case.with_fix("Add this entry to env:", entry),
                 format!("--{flag} needs the variable {variable}"),

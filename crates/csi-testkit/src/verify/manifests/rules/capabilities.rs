@@ -8,7 +8,7 @@ use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::{Driver, Installation};
 use csi_manifests::objects::name;
-use csi_manifests::recognition::{Job, Origin};
+use csi_manifests::recognition::{Implementation, Job};
 
 const NEEDS_DRIVER: &str =
     "needs --endpoint or --command, to compare the manifests with the driver";
@@ -49,10 +49,10 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Set attachRequired: true and add the attacher, or do not declare the capability.",
         test: |installation, findings| {
             let Some(driver) = running_driver(installation, findings) else { return };
-            match driver.declared.controller(Rpc::PublishUnpublishVolume) {
+            match driver.capabilities.has_controller_capability(Rpc::PublishUnpublishVolume) {
                 Some(attaches) => findings.fail_if(
-                    attaches && *driver.spec("attachRequired") == false,
-                    FindingCase::for_driver(driver).located_at(driver.spec("attachRequired")),
+                    attaches && *driver.spec_field("attachRequired") == false,
+                    FindingCase::for_driver(driver).located_at(driver.spec_field("attachRequired")),
                     "the driver declares PUBLISH_UNPUBLISH_VOLUME, but attachRequired is false",
                 ),
                 None => findings.not_tested(NEEDS_CONTROLLER),
@@ -68,26 +68,30 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Remove the sidecar, or implement and declare the capability.",
         test: |installation, findings| {
             let Some(driver) = running_driver(installation, findings) else { return };
-            let modifies = driver.declared.controller(Rpc::ModifyVolume) == Some(true);
+            let modifies =
+                driver.capabilities.has_controller_capability(Rpc::ModifyVolume) == Some(true);
             for (job, capability, is_declared) in [
                 (
                     Job::Resizer,
                     "EXPAND_VOLUME",
-                    driver.declared.expansion().map(|expands| expands || modifies),
+                    driver.capabilities.expands_volumes().map(|expands| expands || modifies),
                 ),
                 (
                     Job::Snapshotter,
                     "CREATE_DELETE_SNAPSHOT",
-                    driver.declared.controller(Rpc::CreateDeleteSnapshot),
+                    driver.capabilities.has_controller_capability(Rpc::CreateDeleteSnapshot),
                 ),
             ] {
-                for (workload, container, sidecar) in driver.doing(job) {
+                for (workload, container, sidecar) in driver.containers_with_job(job) {
                     match (is_declared, sidecar.origin) {
-                        (Some(false), Origin::Upstream(_)) => findings.fail(
+                        (Some(false), Implementation::Upstream(_)) => findings.fail(
                             FindingCase::for_container(workload, container),
                             format!("the driver does not declare {capability}"),
                         ),
-                        (Some(false), Origin::Unversioned | Origin::Other) => {
+                        (
+                            Some(false),
+                            Implementation::Unversioned | Implementation::Unsupported,
+                        ) => {
                             findings.not_tested(format!(
                                 "the version of {} is not known",
                                 FindingCase::for_container(workload, container)
@@ -124,13 +128,13 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             since v5.0.",
         test: |installation, findings| {
             let Some(driver) = running_driver(installation, findings) else { return };
-            for (workload, container, sidecar) in driver.doing(Job::Provisioner) {
-                let reads_node_topology = sidecar.flags.switch("immediate-topology", true)
+            for (workload, container, sidecar) in driver.containers_with_job(Job::Provisioner) {
+                let reads_node_topology = sidecar.flags.bool_value("immediate-topology", true)
                     == Some(true)
                     || driver.waits_for_consumer();
                 let case = FindingCase::for_container(workload, container);
-                let declares_topology = driver.declared.topology();
-                let node_has_topology = driver.declared.node_has_topology();
+                let declares_topology = driver.capabilities.has_topology();
+                let node_has_topology = driver.capabilities.node_has_topology();
                 match (declares_topology, node_has_topology, sidecar.uses_topology()) {
                     (Some(true), Some(true), Some(false)) => findings.fail(
                         case,
@@ -157,7 +161,7 @@ fn running_driver<'a>(
     installation: &'a Installation<'a>,
     findings: &mut RuleFindings,
 ) -> Option<Driver<'a>> {
-    let driver = installation.drivers().find(|driver| driver.declared.name().is_some());
+    let driver = installation.drivers().find(|driver| driver.capabilities.name().is_some());
     if driver.is_none() {
         match installation.running.name() {
             Some(name) => findings.not_tested(format!("the manifests have no driver named {name}")),
@@ -170,7 +174,7 @@ fn running_driver<'a>(
 /// Reports each capability that the driver declares, but for which the manifests lack the sidecar
 /// or the flag.
 fn check_declared_capabilities_are_deployed(driver: Driver<'_>, findings: &mut RuleFindings) {
-    let declares = |rpc| driver.declared.controller(rpc);
+    let declares = |rpc| driver.capabilities.has_controller_capability(rpc);
     // If a class or the CSIDriver offers the feature, CSI-ID-342, CSI-ID-343 or CSI-ID-333 reports
     // the missing part instead.
     let offers_expansion =
@@ -182,7 +186,7 @@ fn check_declared_capabilities_are_deployed(driver: Driver<'_>, findings: &mut R
             declares(Rpc::CreateDeleteVolume),
             driver.has_class("StorageClass"),
         ),
-        (Job::Resizer, "EXPAND_VOLUME", driver.declared.expansion(), offers_expansion),
+        (Job::Resizer, "EXPAND_VOLUME", driver.capabilities.expands_volumes(), offers_expansion),
         (
             Job::Snapshotter,
             "CREATE_DELETE_SNAPSHOT",
@@ -190,7 +194,7 @@ fn check_declared_capabilities_are_deployed(driver: Driver<'_>, findings: &mut R
             driver.has_class("VolumeSnapshotClass"),
         ),
     ] {
-        match (is_declared, driver.has(job)) {
+        match (is_declared, driver.has_job(job)) {
             (None, _) => findings.not_tested(NEEDS_CONTROLLER),
             (Some(true), Err(reason)) => findings.not_tested(reason),
             (Some(true), Ok(false)) if !is_offered => findings.fail(
@@ -200,9 +204,9 @@ fn check_declared_capabilities_are_deployed(driver: Driver<'_>, findings: &mut R
             (Some(_), _) => findings.pass(),
         }
     }
-    let mut provisioners = driver.doing(Job::Provisioner).peekable();
+    let mut provisioners = driver.containers_with_job(Job::Provisioner).peekable();
     if declares(Rpc::GetCapacity) == Some(true)
-        && *driver.spec("storageCapacity") != true
+        && *driver.spec_field("storageCapacity") != true
         && provisioners.peek().is_some()
         && provisioners.all(|(_, _, sidecar)| sidecar.publishes_capacity() == Some(false))
     {

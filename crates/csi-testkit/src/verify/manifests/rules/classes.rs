@@ -8,21 +8,27 @@ use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::{Driver, Installation};
-use csi_manifests::objects::{label, text};
-use csi_manifests::recognition::{Job, Origin};
-use csi_manifests::reserved_parameters::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
+use csi_manifests::objects::{kind_and_name, text};
+use csi_manifests::recognition::{Implementation, Job};
+use csi_manifests::reserved_parameters::{
+    RESERVED_PREFIX, ReservedParameters, SNAPSHOT_CLASS_PARAMETERS, STORAGE_CLASS_PARAMETERS,
+};
 
 /// A kind of class, StorageClass or VolumeSnapshotClass, with the sidecar that reads such classes.
 struct ClassKind {
     name: &'static str,
     job: Job,
     /// The parameters with the prefix `csi.storage.k8s.io/` that the sidecar knows.
-    reserved: Reserved,
+    reserved: ReservedParameters,
 }
 
 const CLASS_KINDS: [ClassKind; 2] = [
-    ClassKind { name: "StorageClass", job: Job::Provisioner, reserved: FOR_VOLUMES },
-    ClassKind { name: "VolumeSnapshotClass", job: Job::Snapshotter, reserved: FOR_SNAPSHOTS },
+    ClassKind { name: "StorageClass", job: Job::Provisioner, reserved: STORAGE_CLASS_PARAMETERS },
+    ClassKind {
+        name: "VolumeSnapshotClass",
+        job: Job::Snapshotter,
+        reserved: SNAPSHOT_CLASS_PARAMETERS,
+    },
 ];
 
 pub(super) static RULES: &[ManifestCheck] = checks![
@@ -69,7 +75,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                 {
                     let case =
                         FindingCase::for_object(class).located_at(&class["allowVolumeExpansion"]);
-                    match (driver.has(Job::Resizer), driver.declared.expansion()) {
+                    match (driver.has_job(Job::Resizer), driver.capabilities.expands_volumes()) {
                         (_, Some(false)) => {
                             findings.fail(case, "the driver does not declare EXPAND_VOLUME");
                         }
@@ -145,7 +151,7 @@ fn for_each_class(
         for class in CLASS_KINDS.iter().flat_map(|kind| installation.objects.of_kind(kind.name)) {
             findings.not_tested(format!(
                 "without a CSIDriver, the manifests do not show whether {} is for this driver",
-                label(class)
+                kind_and_name(class)
             ));
         }
     }
@@ -165,7 +171,7 @@ fn check_class_has_sidecar(
     class: &Value,
     findings: &mut RuleFindings,
 ) {
-    match driver.has(kind.job) {
+    match driver.has_job(kind.job) {
         Ok(has_sidecar) => {
             let message = format!("no container runs a {}", kind.job.name());
             findings.fail_if(!has_sidecar, FindingCase::for_object(class), &message);
@@ -190,35 +196,40 @@ fn check_reserved_parameters(
     class: &Value,
     findings: &mut RuleFindings,
 ) {
-    let reader = driver.doing(kind.job).next().map(|(_, _, sidecar)| sidecar);
+    let reader = driver.containers_with_job(kind.job).next().map(|(_, _, sidecar)| sidecar);
     let origin =
         reader.filter(|sidecar| !sidecar.has_unknown_version()).map(|sidecar| sidecar.origin);
     findings.pass();
-    for parameter in parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED)) {
+    for parameter in parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED_PREFIX)) {
         let case = FindingCase::for_object(class)
             .with_suffix(parameter)
-            .located_at_key(&class["parameters"][format!("{RESERVED}{parameter}")]);
+            .located_at_key(&class["parameters"][format!("{RESERVED_PREFIX}{parameter}")]);
         let sidecar = kind.job.name();
         match (kind.reserved.known_since(parameter), origin) {
-            (Some(since), Some(Origin::Upstream(version))) if version < since => findings.fail(
-                case,
-                format!(
-                    "the {sidecar} knows {RESERVED}{parameter} only since v{}.{}",
-                    since.0, since.1
+            (Some(since), Some(Implementation::Upstream(version))) if version < since => findings
+                .fail(
+                    case,
+                    format!(
+                        "the {sidecar} knows {RESERVED_PREFIX}{parameter} only since v{}.{}",
+                        since.0, since.1
+                    ),
                 ),
-            ),
             (Some(_), _) => {}
             (None, None) => findings.not_tested(format!(
-                "{} has {RESERVED}{parameter}, which no known version of the {sidecar} accepts",
-                label(class)
+                "{} has {RESERVED_PREFIX}{parameter}, which no known version of the {sidecar} \
+                 accepts",
+                kind_and_name(class)
             )),
             (None, _) => {
-                findings.fail(case, format!("the {sidecar} does not know {RESERVED}{parameter}"));
+                findings.fail(
+                    case,
+                    format!("the {sidecar} does not know {RESERVED_PREFIX}{parameter}"),
+                );
             }
         }
     }
     let is_fs_type = |key: &&str| {
-        key.eq_ignore_ascii_case("fstype") || key.strip_prefix(RESERVED) == Some("fstype")
+        key.eq_ignore_ascii_case("fstype") || key.strip_prefix(RESERVED_PREFIX) == Some("fstype")
     };
     if kind.job == Job::Provisioner && parameter_keys(class).filter(is_fs_type).count() > 1 {
         findings.fail(
@@ -237,17 +248,19 @@ fn check_secret_parameters(
     findings: &mut RuleFindings,
 ) {
     // CSI-ID-340 reports a misspelled parameter, which may be the missing name or namespace.
-    let mut reserved = parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED));
+    let mut reserved = parameter_keys(class).filter_map(|key| key.strip_prefix(RESERVED_PREFIX));
     if reserved.any(|parameter| kind.reserved.known_since(parameter).is_none()) {
-        return findings.not_tested(format!("{} has an unknown parameter", label(class)));
+        return findings.not_tested(format!("{} has an unknown parameter", kind_and_name(class)));
     }
     // The sidecars read the other Secrets only in some cases.
     let is_always_read = |purpose: &str| {
         kind.job == Job::Provisioner && !purpose.is_empty() || purpose == "snapshotter-"
     };
-    for (purpose, _) in kind.reserved.secrets.iter().filter(|(purpose, _)| is_always_read(purpose))
+    for (purpose, _) in
+        kind.reserved.secret_prefixes.iter().filter(|(purpose, _)| is_always_read(purpose))
     {
-        let pair = ["name", "namespace"].map(|part| format!("{RESERVED}{purpose}secret-{part}"));
+        let pair =
+            ["name", "namespace"].map(|part| format!("{RESERVED_PREFIX}{purpose}secret-{part}"));
         if parameter_keys(class).any(|key| pair.iter().any(|half| half == key)) {
             let is_empty = |key: &&String| {
                 class["parameters"][key].is_null() || class["parameters"][key] == ""

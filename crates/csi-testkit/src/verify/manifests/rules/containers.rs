@@ -11,7 +11,7 @@ use crate::verify::rules::checks;
 use csi_manifests::command_line::Setting;
 use csi_manifests::installation::Installation;
 use csi_manifests::objects::{entries, text};
-use csi_manifests::recognition::{Job, Origin, Sidecar};
+use csi_manifests::recognition::{Implementation, Job, Sidecar};
 use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[ManifestCheck] = checks![
@@ -25,17 +25,17 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Add --leader-election, or run one replica.",
         test: |installation, findings| {
             for workload in &installation.workloads {
-                let has_replicas = workload.has_replicas();
+                let has_several_pods = workload.has_several_pods();
                 for (container, sidecar) in
                     workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller())
                 {
                     // The provisioner had this flag before version 2.
-                    let old_flag = sidecar.flags.switch("enable-leader-election", false);
+                    let old_flag = sidecar.flags.bool_value("enable-leader-election", false);
                     match (
                         old_flag.filter(|is_on| *is_on).or(sidecar.elects_leader()),
                         sidecar.is_per_node(),
                     ) {
-                        (Some(false), Some(false)) if has_replicas => findings.fail(
+                        (Some(false), Some(false)) if has_several_pods => findings.fail(
                             FindingCase::for_container(workload, container).with_fix(
                                 "Run one replica, or add this argument:",
                                 "- --leader-election",
@@ -45,7 +45,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                                 container.name
                             ),
                         ),
-                        (None, _) if has_replicas => {
+                        (None, _) if has_several_pods => {
                             findings.not_tested(hidden_flags_reason(workload));
                         }
                         _ => findings.pass(),
@@ -135,8 +135,10 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Give each pod its own port in --http-endpoint or --health-port, and in its probes.",
         test: |installation, findings| {
             let by_port = listeners_by_port(installation);
-            for workload in
-                installation.workloads.iter().filter(|workload| workload.pod["hostNetwork"] == true)
+            for workload in installation
+                .workloads
+                .iter()
+                .filter(|workload| workload.pod_spec["hostNetwork"] == true)
             {
                 for listener in http_listeners(workload) {
                     let mut rivals =
@@ -146,7 +148,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                             listener.case(),
                             format!(
                                 "{} listens on port {} of the host too",
-                                rival.workload.label, listener.port
+                                rival.workload.kind_and_name, listener.port
                             ),
                         ),
                         None => findings.pass(),
@@ -177,8 +179,8 @@ impl HttpListener<'_> {
         let case = FindingCase::for_object(self.workload.object)
             .with_suffix(self.port)
             .located_at(self.container.spec);
-        case.located_at(self.container.argument("health-port"))
-            .located_at(self.container.argument("http-endpoint"))
+        case.located_at(self.container.argument_with_flag("health-port"))
+            .located_at(self.container.argument_with_flag("http-endpoint"))
     }
 
     /// Whether two listeners would conflict in one network namespace, because they use the same
@@ -192,13 +194,13 @@ impl HttpListener<'_> {
 /// Whether `daemon_set` is a DaemonSet with `hostNetwork` that runs on every node on which the pods
 /// of `other` can run. Returns false if `other` is a DaemonSet too. Taints are ignored.
 fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
-    let mut selector = daemon_set.pod["nodeSelector"].as_object().into_iter().flatten();
+    let mut selector = daemon_set.pod_spec["nodeSelector"].as_object().into_iter().flatten();
     other.object["kind"] != "DaemonSet"
         && daemon_set.object["kind"] == "DaemonSet"
-        && daemon_set.pod["hostNetwork"] == true
-        && daemon_set.pod["affinity"]["nodeAffinity"].is_null()
+        && daemon_set.pod_spec["hostNetwork"] == true
+        && daemon_set.pod_spec["affinity"]["nodeAffinity"].is_null()
         && selector
-            .all(|(key, value)| *value == "linux" || other.pod["nodeSelector"][key] == *value)
+            .all(|(key, value)| *value == "linux" || other.pod_spec["nodeSelector"][key] == *value)
 }
 
 /// Reports a Deployment if two of its pods can listen on the same host port of one node, for
@@ -207,9 +209,9 @@ fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
 fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut RuleFindings) {
     let strategy = &workload.object["spec"]["strategy"];
     let surge = &strategy["rollingUpdate"]["maxSurge"];
-    let overlaps = workload.has_replicas()
+    let overlaps = workload.has_several_pods()
         || !(strategy["type"] == "Recreate" || *surge == 0 || surge == "0%");
-    let is_apart = workload.pod["affinity"]["podAntiAffinity"].is_object()
+    let is_apart = workload.pod_spec["affinity"]["podAntiAffinity"].is_object()
         || workload
             .containers
             .iter()
@@ -228,7 +230,7 @@ fn check_replicas_share_no_host_port(workload: &Workload<'_>, findings: &mut Rul
                 .with_fix(advice, format!("ports:\n  - containerPort: {}", listener.port)),
             format!(
                 "two pods of {} can need port {} of one host, as during an update",
-                workload.label, listener.port
+                workload.kind_and_name, listener.port
             ),
         );
     }
@@ -248,7 +250,7 @@ fn listeners_by_port<'a>(
 /// Returns the "not tested" message for a workload whose flags cannot all be read from the
 /// manifests.
 fn hidden_flags_reason(workload: &Workload<'_>) -> String {
-    format!("the manifests do not show all flags of {}", workload.label)
+    format!("the manifests do not show all flags of {}", workload.kind_and_name)
 }
 
 /// Returns the address on which a sidecar serves HTTP, as `HOST:PORT` or as only the port.
@@ -256,10 +258,10 @@ fn listen_address(sidecar: &Sidecar) -> Setting<'_> {
     let flag = |name| sidecar.flags.get(name);
     let address = flag("http-endpoint").or(flag("health-port"));
     match sidecar.origin {
-        Origin::BuiltIn => address,
-        Origin::Agent => address.or(flag("metrics-address")),
+        Implementation::LinkedLibraries => address,
+        Implementation::Agent => address.or(flag("metrics-address")),
         _ => {
-            let is_livenessprobe = sidecar.does(Job::LivenessProbe);
+            let is_livenessprobe = sidecar.has_job(Job::LivenessProbe);
             let fallback =
                 if is_livenessprobe { Setting::Given("9808") } else { flag("metrics-address") };
             address.or(fallback)
@@ -309,15 +311,16 @@ fn check_probe_reaches_sidecar(
     }
     // A driver may listen on any port, even a port that the manifests do not mention.
     let is_sidecar = container.sidecar.as_ref().is_some_and(|sidecar| {
-        sidecar.origin != Origin::BuiltIn
+        sidecar.origin != Implementation::LinkedLibraries
             || ["/livez", "/healthz"].contains(&text(&request["path"]))
     });
     let is_hidden =
         workload.sidecars().any(|(_, sidecar)| listen_address(sidecar) == Setting::Hidden);
     let is_mentioned = workload.containers.iter().any(|other| other.mentions(&port.to_string()));
-    let is_declared = workload.drivers().filter(|driver| driver.sidecar.is_none()).any(|driver| {
-        entries(&driver.spec["ports"]).iter().any(|declared| declared["containerPort"] == port)
-    });
+    let is_declared =
+        workload.driver_candidates().filter(|driver| driver.sidecar.is_none()).any(|driver| {
+            entries(&driver.spec["ports"]).iter().any(|declared| declared["containerPort"] == port)
+        });
     if is_sidecar && is_hidden {
         findings.not_tested(hidden_flags_reason(workload));
     } else if is_sidecar && !is_mentioned && !is_declared {
@@ -339,10 +342,10 @@ fn why_probe_fails(
     let host = text(&request["host"]);
     let mut ports =
         workload.containers.iter().flat_map(|container| entries(&container.spec["ports"]));
-    let is_on_host =
-        workload.pod["hostNetwork"] == true || ports.any(|declared| declared["hostPort"] == port);
+    let is_on_host = workload.pod_spec["hostNetwork"] == true
+        || ports.any(|declared| declared["hostPort"] == port);
     let has_no_election = |listener: &&HttpListener<'_>| {
-        matches!(listener.sidecar.origin, Origin::Upstream(_))
+        matches!(listener.sidecar.origin, Implementation::Upstream(_))
             && listener.sidecar.elects_leader() == Some(false)
     };
     if host.is_empty() && listeners.iter().all(|listener| LOCALHOST.contains(&listener.host)) {
@@ -373,9 +376,10 @@ fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> 
                 format!("the probe never runs, because the container has no port named {name}");
             return Some((case("port"), message));
         };
-        let is_ours =
-            listeners.iter().any(|listener| listener.port == port && listener.sidecar.is_ours());
-        if is_ours && request["path"] == "/readyz" {
+        let is_csi_identity = listeners
+            .iter()
+            .any(|listener| listener.port == port && listener.sidecar.is_csi_identity());
+        if is_csi_identity && request["path"] == "/readyz" {
             let message =
                 "the probe uses /readyz, which also fails while the storage system is down";
             return Some((case("path"), message.into()));
@@ -410,17 +414,18 @@ fn find_probe_with_port_of_other_pod(
 ) -> Option<(FindingCase, String)> {
     let own = find_unused_liveness_sidecar(workload)?.port;
     let (driver, port) = find_probe_with_unknown_port(workload)?;
-    let has_driver =
-        |other: &Workload<'_>| other.drivers().any(|sibling| sibling.image == driver.image);
+    let has_driver = |other: &Workload<'_>| {
+        other.driver_candidates().any(|sibling| sibling.image == driver.image)
+    };
     let other = by_port
         .get(&port)?
         .iter()
-        .find(|other| other.sidecar.does(Job::LivenessProbe) && has_driver(other.workload))?;
+        .find(|other| other.sidecar.has_job(Job::LivenessProbe) && has_driver(other.workload))?;
     let case =
         FindingCase::for_container(workload, driver).located_at(&liveness_http_get(driver)["port"]);
     Some((
         case.with_fix("Use the port of this pod's livenessprobe:", format!("port: {own}")),
-        format!("the probe uses port {port}, which belongs to {}", other.workload.label),
+        format!("the probe uses port {port}, which belongs to {}", other.workload.kind_and_name),
     ))
 }
 
@@ -433,7 +438,7 @@ fn liveness_http_get<'a>(container: &Container<'a>) -> &'a Value {
 fn find_unused_liveness_sidecar<'a>(workload: &'a Workload<'a>) -> Option<HttpListener<'a>> {
     http_listeners(workload).into_iter().find(|listener| {
         listener.sidecar.jobs == [Job::LivenessProbe]
-            && listener.sidecar.origin != Origin::Agent
+            && listener.sidecar.origin != Implementation::Agent
             && workload
                 .containers
                 .iter()
@@ -448,10 +453,10 @@ fn find_probe_with_unknown_port<'a>(
     workload: &'a Workload<'a>,
 ) -> Option<(&'a Container<'a>, u16)> {
     let mut probes = workload
-        .drivers()
+        .driver_candidates()
         .filter_map(|driver| Some((driver, probe_port(driver, liveness_http_get(driver))?)));
     probes.find(|(_, port)| {
-        !workload.mentioned().contains(&port.to_string())
+        !workload.mentioned_words().contains(&port.to_string())
             && http_listeners(workload).iter().all(|own| own.port != *port)
     })
 }

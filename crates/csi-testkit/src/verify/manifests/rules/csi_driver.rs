@@ -9,9 +9,9 @@ use crate::verify::manifests::findings::FindingCase;
 use crate::verify::rules::checks;
 use csi_manifests::command_line::Setting;
 use csi_manifests::installation::{Driver, Installation};
-use csi_manifests::objects::{entries, label, name, text};
-use csi_manifests::paths::{Place, mounts};
-use csi_manifests::recognition::{Job, Origin};
+use csi_manifests::objects::{entries, kind_and_name, name, text};
+use csi_manifests::paths::{PathLocation, mounts};
+use csi_manifests::recognition::{Implementation, Job};
 
 /// The `fsGroupPolicy` of a CSIDriver that does not set the field.
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
@@ -29,16 +29,17 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Add the attacher, or set attachRequired: false if the driver attaches nothing.",
         test: |installation, findings| {
             for driver in installation.drivers().filter(|driver| driver.object.is_some()) {
-                let attach_required = driver.spec("attachRequired");
+                let attach_required = driver.spec_field("attachRequired");
                 let is_required = attach_required.is_null() || *attach_required == true;
                 if !is_required || driver.has_only_inline_volumes() {
                     findings.pass();
                     continue;
                 }
-                match driver.has(Job::Attacher) {
+                match driver.has_job(Job::Attacher) {
                     Ok(has_sidecar) => findings.fail_if(
                         !has_sidecar,
-                        FindingCase::for_driver(driver).located_at(driver.spec("attachRequired")),
+                        FindingCase::for_driver(driver)
+                            .located_at(driver.spec_field("attachRequired")),
                         "attachRequired is true, but no container runs an attacher",
                     ),
                     Err(reason) => findings.not_tested(reason),
@@ -58,14 +59,14 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             let has_attacher = installation
                 .workloads
                 .iter()
-                .any(|workload| workload.doing(Job::Attacher).count() > 0);
-            if has_attacher || installation.objects.has("CSIDriver") {
+                .any(|workload| workload.containers_with_job(Job::Attacher).count() > 0);
+            if has_attacher || installation.objects.has_kind("CSIDriver") {
                 return findings.pass();
             }
             for workload in installation
                 .workloads
                 .iter()
-                .filter(|workload| workload.doing(Job::Provisioner).count() > 0)
+                .filter(|workload| workload.containers_with_job(Job::Provisioner).count() > 0)
             {
                 findings.fail(
                     FindingCase::for_object(workload.object),
@@ -84,13 +85,14 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Add --enable-capacity to the provisioner and implement GetCapacity, or set \
             storageCapacity: false.",
         test: |installation, findings| {
-            for driver in
-                installation.drivers().filter(|driver| *driver.spec("storageCapacity") == true)
+            for driver in installation
+                .drivers()
+                .filter(|driver| *driver.spec_field("storageCapacity") == true)
             {
-                let has_objects = installation.objects.has("CSIStorageCapacity");
+                let has_objects = installation.objects.has_kind("CSIStorageCapacity");
                 let message = match (
                     any_provisioner_publishes_capacity(driver),
-                    driver.declared.controller(Rpc::GetCapacity),
+                    driver.capabilities.has_controller_capability(Rpc::GetCapacity),
                 ) {
                     (Some(false), _) => {
                         "storageCapacity is true, but the provisioner lacks --enable-capacity"
@@ -112,7 +114,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                 };
                 if driver.waits_for_consumer() && !has_objects {
                     findings.fail(
-                        FindingCase::for_driver(driver).located_at(driver.spec("storageCapacity")),
+                        FindingCase::for_driver(driver)
+                            .located_at(driver.spec_field("storageCapacity")),
                         message,
                     );
                 } else {
@@ -132,17 +135,18 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         fix: "Set storageCapacity: true in the CSIDriver, or remove --enable-capacity.",
         test: |installation, findings| {
             for driver in installation.drivers().filter(|driver| driver.object.is_some()) {
-                let mut provisioners = driver.doing(Job::Provisioner);
+                let mut provisioners = driver.containers_with_job(Job::Provisioner);
                 if provisioners.any(|(_, _, sidecar)| {
-                    sidecar.flags.switch("enable-capacity", false) == Some(true)
+                    sidecar.flags.bool_value("enable-capacity", false) == Some(true)
                 }) {
                     let message =
                         "the provisioner has --enable-capacity, but storageCapacity is not true";
-                    let is_off = driver.spec("storageCapacity").is_null()
-                        || *driver.spec("storageCapacity") == false;
+                    let is_off = driver.spec_field("storageCapacity").is_null()
+                        || *driver.spec_field("storageCapacity") == false;
                     findings.fail_if(
                         is_off,
-                        FindingCase::for_driver(driver).located_at(driver.spec("storageCapacity")),
+                        FindingCase::for_driver(driver)
+                            .located_at(driver.spec_field("storageCapacity")),
                         message,
                     );
                 }
@@ -164,7 +168,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                     Some(message) => {
                         findings.fail(
                             FindingCase::for_driver(driver)
-                                .located_at(driver.spec("fsGroupPolicy")),
+                                .located_at(driver.spec_field("fsGroupPolicy")),
                             message,
                         );
                     }
@@ -178,31 +182,33 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 /// Whether a provisioner of the driver publishes CSIStorageCapacity objects. Returns `None` if the
 /// manifests have no provisioner, or do not show its flags.
 fn any_provisioner_publishes_capacity(driver: Driver<'_>) -> Option<bool> {
-    let publishes =
-        driver.doing(Job::Provisioner).map(|(_, _, sidecar)| sidecar.publishes_capacity());
+    let publishes = driver
+        .containers_with_job(Job::Provisioner)
+        .map(|(_, _, sidecar)| sidecar.publishes_capacity());
     publishes.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
 /// Returns the reason why the kubelet ignores a pod's `fsGroup` for the driver's volumes, or `None`
 /// if the manifests show no such problem.
 fn why_fs_group_is_ignored(installation: &Installation<'_>, driver: Driver<'_>) -> Option<String> {
-    let applies_it_itself = driver.declared.node(NodeRpc::VolumeMountGroup) == Some(true);
-    let policy = driver.spec("fsGroupPolicy");
+    let applies_it_itself =
+        driver.capabilities.has_node_capability(NodeRpc::VolumeMountGroup) == Some(true);
+    let policy = driver.spec_field("fsGroupPolicy");
     let is_default = policy.is_null() || policy == DEFAULT_FS_GROUP_POLICY;
     if applies_it_itself || driver.has_only_inline_volumes() || !is_default {
         return None;
     }
-    let mut provisioners = driver.doing(Job::Provisioner).peekable();
+    let mut provisioners = driver.containers_with_job(Job::Provisioner).peekable();
     let has_no_default = provisioners.peek().is_some()
         && provisioners.all(|(_, _, sidecar)| {
             // Before version 2 of the provisioner, the default filesystem type is ext4.
-            sidecar.origin != Origin::Other
+            sidecar.origin != Implementation::Unsupported
                 && sidecar.flags.get("default-fstype") == Setting::Absent
         });
     // Drivers for network filesystems often avoid a recursive chown on purpose.
-    let has_disks = driver.doing(Job::Registrar).any(|(workload, ..)| {
-        let mut mounts = workload.drivers().flat_map(|driver| mounts(workload, driver));
-        mounts.any(|mount| mount.source == Place::Host("/dev".into()))
+    let has_disks = driver.containers_with_job(Job::Registrar).any(|(workload, ..)| {
+        let mut mounts = workload.driver_candidates().flat_map(|driver| mounts(workload, driver));
+        mounts.any(|mount| mount.source == PathLocation::Host("/dev".into()))
     });
     if has_disks && has_no_default && policy.is_null() && !driver.has_class("StorageClass") {
         return Some(
@@ -222,11 +228,11 @@ fn why_fs_group_is_ignored(installation: &Installation<'_>, driver: Driver<'_>) 
                 && entries(&pvc["spec"]["accessModes"]) == ["ReadWriteMany"]
         });
         let cause = if let Some(pvc) = shared_pvc {
-            format!("{} is ReadWriteMany", label(pvc))
+            format!("{} is ReadWriteMany", kind_and_name(pvc))
         } else if SHARED_FILESYSTEMS.contains(&fs_type) {
-            format!("{} has the shared filesystem {fs_type}", label(class))
+            format!("{} has the shared filesystem {fs_type}", kind_and_name(class))
         } else if fs_type.is_empty() && has_no_default {
-            format!("{} has no filesystem type", label(class))
+            format!("{} has no filesystem type", kind_and_name(class))
         } else {
             return None;
         };

@@ -9,7 +9,7 @@ use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
-use csi_manifests::paths::{Place, kubelet_directory, mounts};
+use csi_manifests::paths::{PathLocation, kubelet_directory, mounts};
 use csi_manifests::recognition::Job;
 use csi_manifests::workload::{Container, Workload};
 
@@ -36,7 +36,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                     MountPropagation::Bidirectional => findings.pass(),
                     _ => findings.not_tested(format!(
                         "the driver of {} may leave mounting to another process",
-                        workload.label
+                        workload.kind_and_name
                     )),
                 }
             });
@@ -53,8 +53,10 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             mountPropagation: Bidirectional.",
         test: |installation, findings| {
             for_each_node_pod(installation, findings, |workload, kubelet_dir, findings| {
-                let stages =
-                    installation.driver_of(workload).declared.node(NodeRpc::StageUnstageVolume);
+                let stages = installation
+                    .driver_of(workload)
+                    .capabilities
+                    .has_node_capability(NodeRpc::StageUnstageVolume);
                 let pods = kubelet_dir.join("pods");
                 let staging = kubelet_dir.join("plugins/kubernetes.io/csi");
                 match (mount_propagation(workload, &pods), mount_propagation(workload, &staging)) {
@@ -126,10 +128,10 @@ fn case_with_propagation_fix<'a>(
     driver: &Container<'a>,
     directory: &Path,
 ) -> FindingCase {
-    let directory = Place::Host(directory.to_owned());
+    let directory = PathLocation::Host(directory.to_owned());
     let mut mounts = mounts(workload, driver);
     mounts.retain(|mount| {
-        mount.source.contains(&directory) && mount.source != Place::Host("/".into())
+        mount.source.contains(&directory) && mount.source != PathLocation::Host("/".into())
     });
     let case = mounts.iter().fold(FindingCase::for_container(workload, driver), |case, mount| {
         case.located_at(&mount.spec["mountPath"])
@@ -172,26 +174,30 @@ fn for_each_node_pod(
     findings: &mut RuleFindings,
     check: impl Fn(&Workload<'_>, &Path, &mut RuleFindings),
 ) {
-    for workload in
-        installation.workloads.iter().filter(|workload| workload.doing(Job::Registrar).count() > 0)
+    for workload in installation
+        .workloads
+        .iter()
+        .filter(|workload| workload.containers_with_job(Job::Registrar).count() > 0)
     {
         match kubelet_directory(workload) {
             Some(kubelet_dir) => check(workload, &kubelet_dir, findings),
             None if workload.is_for_windows() => {}
-            None => findings
-                .not_tested(format!("the manifests do not show all paths of {}", workload.label)),
+            None => findings.not_tested(format!(
+                "the manifests do not show all paths of {}",
+                workload.kind_and_name
+            )),
         }
     }
 }
 
 /// Returns how a workload's driver containers mount a directory of the host.
 fn mount_propagation<'a>(workload: &'a Workload<'a>, directory: &Path) -> MountPropagation<'a> {
-    let directory = Place::Host(directory.to_owned());
+    let directory = PathLocation::Host(directory.to_owned());
     let mut found = MountPropagation::Unknown;
-    let mut reaches_host = workload.pod["hostPID"] == true;
-    for driver in workload.drivers() {
+    let mut reaches_host = workload.pod_spec["hostPID"] == true;
+    for driver in workload.driver_candidates() {
         for mount in mounts(workload, driver) {
-            let is_host_path = |path: &str| mount.source == Place::Host(path.into());
+            let is_host_path = |path: &str| mount.source == PathLocation::Host(path.into());
             reaches_host |= is_host_path("/") || is_host_path("/proc");
             if !mount.source.contains(&directory) {
                 continue;

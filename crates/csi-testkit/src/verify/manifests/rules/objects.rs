@@ -8,7 +8,7 @@ use crate::verify::Severity::{Advice, Must};
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
-use csi_manifests::objects::{entries, label, text};
+use csi_manifests::objects::{entries, kind_and_name, text};
 use csi_manifests::workload::Workload;
 
 /// The current `apiVersion` of each kind that the rules read.
@@ -59,7 +59,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         test: |installation, findings| {
             report_ignored_yaml(installation, findings, false);
             installation
-                .own_workloads()
+                .deployed_workloads()
                 .for_each(|workload| check_fields_are_in_their_parent(workload, findings));
             for object in installation
                 .objects
@@ -103,10 +103,12 @@ fn report_ignored_yaml(
     wants_overrides: bool,
 ) {
     findings.pass();
-    for loss in installation.losses.iter().filter(|loss| loss.is_override == wants_overrides) {
+    for ignored in
+        installation.ignored_yaml.iter().filter(|ignored| ignored.is_override == wants_overrides)
+    {
         findings.fail(
-            FindingCase::named(loss.case.clone(), Some(loss.location.clone())),
-            &loss.message,
+            FindingCase::named(ignored.case.clone(), Some(ignored.location.clone())),
+            &ignored.message,
         );
     }
 }
@@ -114,7 +116,7 @@ fn report_ignored_yaml(
 /// Reports each field of a workload that is in the wrong parent, such as `tolerations` outside the
 /// pod's spec.
 fn check_fields_are_in_their_parent(workload: &Workload<'_>, findings: &mut RuleFindings) {
-    let pod = workload.pod;
+    let pod = workload.pod_spec;
     // Each map has its description from FIELDS_BY_PARENT, or "" if none of those fields belong in
     // the map.
     let mut maps = vec![("the pod's spec", pod), ("", &pod["securityContext"])];
@@ -133,7 +135,7 @@ fn check_fields_are_in_their_parent(workload: &Workload<'_>, findings: &mut Rule
     for (map_kind, map) in maps {
         for (parent, fields) in FIELDS_BY_PARENT.iter().filter(|(parent, _)| *parent != map_kind) {
             for field in fields.iter().filter(|field| !map[field].is_null()) {
-                let owner = map["name"].as_str().unwrap_or(&workload.label);
+                let owner = map["name"].as_str().unwrap_or(&workload.kind_and_name);
                 let case = FindingCase::for_object(workload.object)
                     .with_suffix(field)
                     .located_at_key(&map[field]);
@@ -155,7 +157,8 @@ fn check_keys_are_indented(object: &Value, findings: &mut RuleFindings) {
     }
     for field in ["data", "stringData"] {
         if let Some(value @ Value::Null) = object.get(field) {
-            let message = format!("the keys of {} are not indented below {field}", label(object));
+            let message =
+                format!("the keys of {} are not indented below {field}", kind_and_name(object));
             findings.fail(
                 FindingCase::for_object(object).with_suffix(field).located_at(value),
                 message,
@@ -183,6 +186,6 @@ fn check_api_version(object: &Value, findings: &mut RuleFindings) {
     findings.fail_if(
         given != *current && !is_custom && !is_earlier,
         case.with_fix("Use this version:", format!("apiVersion: {current}")),
-        &format!("expected the apiVersion {current} for {}, got {given:?}", label(object)),
+        &format!("expected the apiVersion {current} for {}, got {given:?}", kind_and_name(object)),
     );
 }

@@ -10,10 +10,14 @@ use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
-use csi_manifests::objects::{label, name, text};
-use csi_manifests::rbac::{Account, Scope, Verdict, is_built_in, role_allows, split_resource};
+use csi_manifests::objects::{kind_and_name, name, text};
+use csi_manifests::rbac::{
+    AccountPermissions, Scope, Verdict, is_built_in_role, role_allows, split_resource,
+};
 use csi_manifests::recognition::Job;
-use csi_manifests::required_permissions::{self, Harm, LEASES, Need, When};
+use csi_manifests::required_permissions::{
+    Impact, LEASES, Likelihood, RequiredPermission, required_permissions,
+};
 use csi_manifests::workload::Workload;
 
 pub(super) static RULES: &[ManifestCheck] = checks![
@@ -94,7 +98,7 @@ struct PermissionGap<'a> {
     verb: &'static str,
     scope: Scope,
     /// The condition under which the container needs the permission.
-    when: When,
+    likelihood: Likelihood,
     level: GapSeverity,
     /// The reason why the manifests cannot show whether the verb is granted. This is `None` if the
     /// verb is surely missing.
@@ -106,13 +110,16 @@ struct PermissionGap<'a> {
 fn resolve_service_account<'a>(
     installation: &'a Installation<'a>,
     workload: &Workload<'_>,
-) -> Result<Account<'a>, AccountError> {
+) -> Result<AccountPermissions<'a>, AccountError> {
     let mut controllers = workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller());
     if controllers.any(|(container, sidecar)| container.has_kubeconfig(sidecar)) {
-        return Err(AccountError::Unknown(format!("{} logs in with a kubeconfig", workload.label)));
+        return Err(AccountError::Unknown(format!(
+            "{} logs in with a kubeconfig",
+            workload.kind_and_name
+        )));
     }
     let account_name = workload.service_account();
-    let account = Account::new(&installation.objects, account_name, workload.namespace);
+    let account = AccountPermissions::new(&installation.objects, account_name, workload.namespace);
     let Some((_, controller)) = workload.sidecars().find(|(_, sidecar)| sidecar.is_controller())
     else {
         if account.is_bound_in_cluster {
@@ -138,19 +145,19 @@ fn resolve_service_account<'a>(
     let role = installation
         .objects
         .of_kind("ClusterRole")
-        .find(|role| !is_built_in(name(role)) && role_allows(role, verb, resource));
-    let has_bindings = installation.objects.has("ClusterRoleBinding")
+        .find(|role| !is_built_in_role(name(role)) && role_allows(role, verb, resource));
+    let has_bindings = installation.objects.has_kind("ClusterRoleBinding")
         || installation.objects.of_kind("RoleBinding").any(|binding| {
             binding["roleRef"]["kind"] == "ClusterRole"
                 && role.is_some_and(|role| binding["roleRef"]["name"] == name(role))
         });
-    if account.may(verb, resource, &Scope::Cluster) == Verdict::Allowed {
+    if account.authorize(verb, resource, &Scope::Cluster) == Verdict::Allowed {
         return Ok(account);
     }
     match role {
         Some(role) if has_bindings => Err(AccountError::Misconfigured(format!(
             "no ClusterRoleBinding binds a role such as {} to the service account {account_name}{}",
-            label(role),
+            kind_and_name(role),
             workload.namespace.map(|namespace| format!(" in {namespace}")).unwrap_or_default(),
         ))),
         _ => Err(roles_not_in_manifests(workload)),
@@ -159,7 +166,10 @@ fn resolve_service_account<'a>(
 
 /// Returns the error for a workload whose RBAC roles are managed outside the manifests.
 fn roles_not_in_manifests(workload: &Workload<'_>) -> AccountError {
-    AccountError::Unknown(format!("the manifests do not contain the roles of {}", workload.label))
+    AccountError::Unknown(format!(
+        "the manifests do not contain the roles of {}",
+        workload.kind_and_name
+    ))
 }
 
 /// Reports the missing RBAC permissions of this severity. Each pod gets one finding for each
@@ -171,9 +181,9 @@ fn report_missing_permissions(
 ) {
     for workload in &installation.workloads {
         for (resource, gaps) in gaps_by_resource(installation, workload, findings) {
-            let (certain, uncertain): (Vec<_>, Vec<_>) = gaps
-                .iter()
-                .partition(|gap| gap.doubt.is_none() && !matches!(gap.when, When::Unknown(_)));
+            let (certain, uncertain): (Vec<_>, Vec<_>) = gaps.iter().partition(|gap| {
+                gap.doubt.is_none() && !matches!(gap.likelihood, Likelihood::Unknown(_))
+            });
             let worst = |gaps: &[&PermissionGap<'_>]| gaps.iter().map(|gap| gap.level).max();
             if worst(&certain) == Some(level) {
                 let message = format!(
@@ -185,7 +195,11 @@ fn report_missing_permissions(
             } else if worst(&uncertain) == Some(level) && worst(&certain) < Some(level) {
                 let doubt = uncertain.iter().find_map(|gap| gap.doubt.clone());
                 findings.not_tested(doubt.unwrap_or_else(|| {
-                    format!("{} lacks {}", workload.label, describe_gaps(resource, &uncertain))
+                    format!(
+                        "{} lacks {}",
+                        workload.kind_and_name,
+                        describe_gaps(resource, &uncertain)
+                    )
                 }));
             }
         }
@@ -218,13 +232,13 @@ fn case_with_fix(
     });
     let scope = scopes.reduce(|first, next| if first == next { first } else { Scope::Cluster });
     let account = workload.service_account();
-    let role = Account::new(&installation.objects, account, workload.namespace)
-        .role_for(gaps[0].container, &scope.unwrap_or(Scope::Cluster));
+    let role = AccountPermissions::new(&installation.objects, account, workload.namespace)
+        .role_to_extend(gaps[0].container, &scope.unwrap_or(Scope::Cluster));
     let case = FindingCase::for_service_account(workload).with_suffix(resource);
     match role {
-        Some(role) => {
-            case.located_in(role).with_fix(format!("Add this rule to {}:", label(role)), rule)
-        }
+        Some(role) => case
+            .located_in(role)
+            .with_fix(format!("Add this rule to {}:", kind_and_name(role)), rule),
         None => case.with_fix(
             format!("Bind a ClusterRole with this rule to the service account {account}:"),
             rule,
@@ -242,17 +256,13 @@ fn gaps_by_resource<'a>(
     let mut gaps = BTreeMap::<_, Vec<_>>::new();
     let account = resolve_service_account(installation, workload);
     for (container, sidecar) in workload.sidecars() {
-        let needs = required_permissions::of(
-            installation.driver_of(workload),
-            workload,
-            container,
-            sidecar,
-        );
+        let needs =
+            required_permissions(installation.driver_of(workload), workload, container, sidecar);
         match (&account, needs) {
             (_, Some(needs)) if needs.is_empty() => {}
             (Err(AccountError::Unknown(reason)), _) => findings.not_tested(reason),
             (Err(AccountError::Misconfigured(_)), _) => {
-                findings.not_tested(format!("{} fails CSI-ID-300", workload.label));
+                findings.not_tested(format!("{} fails CSI-ID-300", workload.kind_and_name));
             }
             (Ok(_), None) => findings.not_tested(format!(
                 "the rules do not know the sidecar version in {}",
@@ -282,13 +292,13 @@ fn gaps_by_resource<'a>(
 /// description of the missing permission, or `None` if the verb is granted.
 fn find_gap<'a>(
     installation: &Installation<'_>,
-    account: &Account<'_>,
+    account: &AccountPermissions<'_>,
     container: &'a str,
-    need: &Need,
+    need: &RequiredPermission,
     verb: &'static str,
 ) -> Option<PermissionGap<'a>> {
-    let may = |verb| account.may(verb, need.resource, &need.scope);
-    let has_lease = || installation.objects.has("Lease");
+    let may = |verb| account.authorize(verb, need.resource, &need.scope);
+    let has_lease = || installation.objects.has_kind("Lease");
     let doubt = match may(verb) {
         Verdict::Allowed => return None,
         Verdict::Denied if (verb, need.resource) == ("create", LEASES) && has_lease() => {
@@ -297,14 +307,14 @@ fn find_gap<'a>(
         Verdict::Denied => None,
         Verdict::Unknown(reason) => Some(reason),
     };
-    let fails = match need.harm {
-        Harm::Fails => true,
-        Harm::Degrades => false,
-        Harm::Informer { streams } => {
+    let fails = match need.impact {
+        Impact::Fails => true,
+        Impact::Degrades => false,
+        Impact::Informer { streams } => {
             verb == "list" && !(streams && may("watch") != Verdict::Denied)
         }
     };
-    let level = if fails && !matches!(need.when, When::Likely(_)) {
+    let level = if fails && !matches!(need.likelihood, Likelihood::Likely(_)) {
         GapSeverity::Breaks
     } else {
         GapSeverity::Advice
@@ -313,7 +323,7 @@ fn find_gap<'a>(
         container,
         verb,
         scope: need.scope.clone(),
-        when: need.when,
+        likelihood: need.likelihood,
         level,
         doubt,
     })
@@ -329,8 +339,10 @@ fn describe_gaps(resource: &str, gaps: &[&PermissionGap<'_>]) -> String {
         Scope::Cluster => None,
     }));
     let namespaces = if namespaces.is_empty() { namespaces } else { format!(" in {namespaces}") };
-    let condition = match gaps.iter().map(|gap| gap.when).max() {
-        Some(When::Likely(condition) | When::Unknown(condition)) => format!(", if {condition}"),
+    let condition = match gaps.iter().map(|gap| gap.likelihood).max() {
+        Some(Likelihood::Likely(condition) | Likelihood::Unknown(condition)) => {
+            format!(", if {condition}")
+        }
         _ => String::new(),
     };
     format!("{verbs} on {resource}{namespaces} (for {containers}{condition})")

@@ -10,10 +10,10 @@ use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::command_line::Setting;
-use csi_manifests::index::may_be_equal;
+use csi_manifests::index::namespaces_may_match;
 use csi_manifests::installation::Installation;
-use csi_manifests::objects::{entries, is_exported, label, name, namespace, text};
-use csi_manifests::rbac::{Account, is_built_in};
+use csi_manifests::objects::{entries, is_exported, kind_and_name, name, namespace, text};
+use csi_manifests::rbac::{AccountPermissions, is_built_in_role};
 use csi_manifests::workload::Workload;
 
 pub(super) static RULES: &[ManifestCheck] = checks![
@@ -82,7 +82,7 @@ fn report_broken_references(
         collect_references(object, "roleRef", &object["roleRef"], &mut references);
     }
     let targets = |reference: &ObjectReference<'_>| {
-        Vec::from_iter(installation.objects.named(
+        Vec::from_iter(installation.objects.find(
             reference.kind,
             text(reference.name),
             reference.namespace,
@@ -112,15 +112,17 @@ fn report_broken_references(
             }
             continue;
         }
-        let mut message =
-            format!("{} refers to the {kind} {wanted}, which is not in the manifests", label(from));
+        let mut message = format!(
+            "{} refers to the {kind} {wanted}, which is not in the manifests",
+            kind_and_name(from)
+        );
         let is_certain = match explain_missing_target(installation, reference, &unused) {
             // CSI-ID-301 reports the effect of a missing role.
             MissingTarget::NotInCluster => !kind.ends_with("Role"),
             MissingTarget::Replaced(object) => {
                 explained.insert(ptr::from_ref(object));
                 let in_namespace = namespace(object).map(|namespace| format!(" in {namespace}"));
-                message += &format!(", while nothing uses {}", label(object));
+                message += &format!(", while nothing uses {}", kind_and_name(object));
                 message += &in_namespace.unwrap_or_default();
                 // Classes and drivers use Secrets too, so a Secret may only seem unused.
                 kind != "Secret"
@@ -146,10 +148,15 @@ fn report_broken_references(
 /// Returns the memory addresses of the workloads and bindings that belong to CSI drivers. This
 /// leaves out the other software in an export of a cluster.
 fn driver_object_addresses(installation: &Installation<'_>) -> HashSet<*const Value> {
-    let workloads = installation.own_workloads().map(|workload| workload.object);
+    let workloads = installation.deployed_workloads().map(|workload| workload.object);
     let rendered = installation.objects.bindings().filter(|binding| !is_exported(binding));
     let exported = installation.workloads.iter().flat_map(|workload| {
-        Account::new(&installation.objects, workload.service_account(), workload.namespace).bindings
+        AccountPermissions::new(
+            &installation.objects,
+            workload.service_account(),
+            workload.namespace,
+        )
+        .bindings
     });
     workloads.chain(rendered).chain(exported).map(ptr::from_ref).collect()
 }
@@ -159,7 +166,7 @@ fn check_key_exists(case: FindingCase, target: &Value, key: &Value, findings: &m
     let maps = ["data", "stringData", "binaryData"].map(|field| &target[field]);
     let lacks_key = key.is_string() && maps.iter().all(|map| map.get(text(key)).is_none());
     if lacks_key && maps.iter().any(|map| map.is_object()) {
-        let message = format!("{} has no key {}", label(target), text(key));
+        let message = format!("{} has no key {}", kind_and_name(target), text(key));
         findings.fail(case.with_suffix(text(key)).located_at(key), message);
     }
 }
@@ -186,7 +193,7 @@ fn explain_missing_target<'a>(
 fn is_expected_in_input(installation: &Installation<'_>, kind: &str, unused: &[&Value]) -> bool {
     match kind {
         "ConfigMap" | "Secret" => unused.iter().any(|object| object["kind"] == kind),
-        _ => installation.objects.has(kind),
+        _ => installation.objects.has_kind(kind),
     }
 }
 
@@ -199,9 +206,9 @@ fn collect_references<'a>(
     value: &'a Value,
     found: &mut Vec<ObjectReference<'a>>,
 ) {
-    let (kind, name, is_built_in) = match field {
+    let (kind, name, is_built_in_role) = match field {
         "serviceAccountName" | "serviceAccount" => ("ServiceAccount", value, value == "default"),
-        "roleRef" => (text(&value["kind"]), &value["name"], is_built_in(text(&value["name"]))),
+        "roleRef" => (text(&value["kind"]), &value["name"], is_built_in_role(text(&value["name"]))),
         "configMap" | "configMapRef" | "configMapKeyRef" => ("ConfigMap", &value["name"], false),
         "secret" => ("Secret", &value["secretName"], false),
         "secretKeyRef" | "secretRef" => ("Secret", &value["name"], false),
@@ -222,7 +229,7 @@ fn collect_references<'a>(
     };
     if !text(name).is_empty() {
         let namespace = if kind == "ClusterRole" { None } else { namespace(from) };
-        let is_optional = is_built_in || value["optional"] == true;
+        let is_optional = is_built_in_role || value["optional"] == true;
         found.push(ObjectReference {
             from,
             kind,
@@ -252,11 +259,13 @@ fn is_meant_to_replace(
     }
     // A chart that is told to use an existing account binds that account.
     let is_bound = |account| {
-        !Account::new(&installation.objects, account, missing.namespace).bindings.is_empty()
+        !AccountPermissions::new(&installation.objects, account, missing.namespace)
+            .bindings
+            .is_empty()
     };
     is_same_kind
         && missing.kind == "ServiceAccount"
-        && may_be_equal(namespace(unused), missing.namespace)
+        && namespaces_may_match(namespace(unused), missing.namespace)
         && !is_bound(wanted)
 }
 
@@ -270,21 +279,22 @@ fn report_unbound_roles(
     let lacks_role = installation.workloads.iter().any(|workload| {
         let account = workload.service_account();
         account != "default"
-            && !Account::new(&installation.objects, account, workload.namespace).is_bound_in_cluster
+            && !AccountPermissions::new(&installation.objects, account, workload.namespace)
+                .is_bound_in_cluster
     });
     let is_offered = |role: &Value| {
         let mut labels = role["metadata"]["labels"].as_object().into_iter().flatten();
         labels.any(|(key, _)| key.contains("aggregate"))
             || ["view", "edit", "admin", "reader"].iter().any(|word| name(role).contains(word))
     };
-    if !installation.objects.has("ClusterRoleBinding") {
+    if !installation.objects.has_kind("ClusterRoleBinding") {
         return;
     }
     for role in unused.iter().filter(|role| !is_offered(role)) {
         if role["kind"] == "Role" || (role["kind"] == "ClusterRole" && lacks_role) {
             findings.fail(
                 FindingCase::for_object(role),
-                format!("no binding refers to {}", label(role)),
+                format!("no binding refers to {}", kind_and_name(role)),
             );
         }
     }
@@ -294,7 +304,7 @@ fn report_unbound_roles(
 /// only in its name, or only in its namespace.
 fn check_binding_subjects(installation: &Installation<'_>, findings: &mut RuleFindings) {
     let mut pod_namespaces = HashMap::<_, Vec<_>>::new();
-    for workload in installation.own_workloads() {
+    for workload in installation.deployed_workloads() {
         pod_namespaces.entry(workload.service_account()).or_default().push(workload.namespace);
     }
     let namespaces: HashSet<_> = pod_namespaces.values().flatten().collect();
@@ -306,13 +316,13 @@ fn check_binding_subjects(installation: &Installation<'_>, findings: &mut RuleFi
         let is_near_miss = match pod_namespaces.get(account) {
             Some(pod_namespaces) => !pod_namespaces
                 .iter()
-                .any(|pod_namespace| may_be_equal(*pod_namespace, subject_namespace)),
+                .any(|pod_namespace| namespaces_may_match(*pod_namespace, subject_namespace)),
             None => namespaces.contains(&subject_namespace) && account != "default",
         };
-        let is_missing = installation.objects.has("ServiceAccount")
+        let is_missing = installation.objects.has_kind("ServiceAccount")
             && installation
                 .objects
-                .named("ServiceAccount", account, subject_namespace)
+                .find("ServiceAccount", account, subject_namespace)
                 .next()
                 .is_none();
         if subject["kind"] == "ServiceAccount" && is_near_miss && is_missing {
@@ -321,7 +331,7 @@ fn check_binding_subjects(installation: &Installation<'_>, findings: &mut RuleFi
             let message = format!(
                 "{} binds the ServiceAccount {account}{in_namespace}, which is not in the \
                  manifests",
-                label(binding)
+                kind_and_name(binding)
             );
             findings.fail(
                 FindingCase::for_object(binding).with_suffix(account).located_at(subject),
@@ -338,7 +348,7 @@ fn check_variables_are_defined(workload: &Workload<'_>, findings: &mut RuleFindi
         // CSI-ID-310 reports the address of the socket.
         let flags = entries(&container.spec["args"])
             .iter()
-            .filter(|word| !ptr::eq(*word, container.argument("csi-address")));
+            .filter(|word| !ptr::eq(*word, container.argument_with_flag("csi-address")));
         for flag in flags.filter(|word| text(word).starts_with('-') && !text(word).contains("$$")) {
             for (variable, _) in
                 text(flag).split("$(").skip(1).filter_map(|rest| rest.split_once(')'))

@@ -10,9 +10,10 @@ use crate::verify::rules::checks;
 use csi_manifests::command_line::{HIDDEN, Setting};
 use csi_manifests::installation::Installation;
 use csi_manifests::paths::{
-    Place, clean, kubelet_directory, locate, mounts, registration_directory, socket_path,
+    PathLocation, kubelet_directory, mounts, normalize_path, registration_directory, resolve_path,
+    socket_path,
 };
-use csi_manifests::recognition::{Job, Origin, Sidecar};
+use csi_manifests::recognition::{Implementation, Job, Sidecar};
 use csi_manifests::workload::{Container, Workload};
 
 pub(super) static RULES: &[ManifestCheck] = checks![
@@ -74,8 +75,10 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                 let place = registration_directory(workload, container, sidecar);
                 let message = format!("the directory for the registration socket is {place}");
                 match &place {
-                    Place::Unknown => findings.not_tested(hidden_paths_reason(workload)),
-                    Place::Host(path) if path.iter().any(|part| part == "plugins_registry") => {
+                    PathLocation::Unknown => findings.not_tested(hidden_paths_reason(workload)),
+                    PathLocation::Host(path)
+                        if path.iter().any(|part| part == "plugins_registry") =>
+                    {
                         findings.pass();
                     }
                     _ => findings.fail(FindingCase::for_container(workload, container), message),
@@ -98,7 +101,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                 if let Ok(RegistrationPaths { given, real }) = paths {
                     let case =
                         FindingCase::for_container(workload, container).with_suffix("registration");
-                    let case = case.with_former_name(&workload.label);
+                    let case = case.with_former_name(&workload.kind_and_name);
                     findings.fail_if(
                         given != real
                             && relative_to_kubelet_dir(&given) == relative_to_kubelet_dir(&real),
@@ -123,7 +126,7 @@ fn registrars<'a>(
 ) -> impl Iterator<Item = (&'a Workload<'a>, &'a Container<'a>, &'a Sidecar)> {
     installation.workloads.iter().flat_map(|workload| {
         workload
-            .doing(Job::Registrar)
+            .containers_with_job(Job::Registrar)
             .map(move |(container, sidecar)| (workload, container, sidecar))
     })
 }
@@ -147,7 +150,7 @@ fn report_missing_registrars(installation: &Installation<'_>, findings: &mut Rul
             })
         };
         let surely_belongs = |workload: &Workload<'_>| {
-            names.len() == 1 || name.is_some_and(|name| workload.mentioned().contains(name))
+            names.len() == 1 || name.is_some_and(|name| workload.mentioned_words().contains(name))
         };
         let mut has_node_pod = is_registered(false) || is_registered(true);
         for workload in installation.workloads.iter().chain(&installation.other_workloads) {
@@ -183,15 +186,15 @@ fn is_node_plugin(workload: &Workload<'_>) -> bool {
 /// Reports a node plugin pod that has no node-driver-registrar or equivalent, unless the driver may
 /// register itself with the kubelet.
 fn report_unregistered(workload: &Workload<'_>, findings: &mut RuleFindings) {
-    let may_register = workload.drivers().any(|driver| {
+    let may_register = workload.driver_candidates().any(|driver| {
         let has_registry = mounts(workload, driver).iter().any(|mount| match &mount.source {
-            Place::Host(path) => path.to_string_lossy().contains("plugins_registry"),
+            PathLocation::Host(path) => path.to_string_lossy().contains("plugins_registry"),
             _ => false,
         });
         has_registry || driver.mentions("plugins_registry")
     });
     if may_register {
-        let label = &workload.label;
+        let label = &workload.kind_and_name;
         return findings.not_tested(format!("the driver in {label} may register itself"));
     }
     let case = FindingCase::for_object(workload.object).with_suffix("registrar");
@@ -205,7 +208,7 @@ fn hidden_paths_reason(workload: &Workload<'_>) -> String {
     if workload.is_for_windows() {
         "paths on Windows are not checked".to_owned()
     } else {
-        format!("the manifests do not show all paths of {}", workload.label)
+        format!("the manifests do not show all paths of {}", workload.kind_and_name)
     }
 }
 
@@ -217,15 +220,17 @@ fn check_sidecars_reach_driver(
     findings: &mut RuleFindings,
 ) {
     let mut failed = Vec::new();
-    let clients: Vec<_> =
-        workload.sidecars().filter(|(_, sidecar)| sidecar.origin != Origin::BuiltIn).collect();
+    let clients: Vec<_> = workload
+        .sidecars()
+        .filter(|(_, sidecar)| sidecar.origin != Implementation::LinkedLibraries)
+        .collect();
     for (container, sidecar) in &clients {
         match expect_sidecar_reaches_driver(installation, workload, container, sidecar) {
             Ok(()) => findings.pass(),
             Err(Problem::Failed(message)) => {
                 failed.push((
                     FindingCase::for_container(workload, container)
-                        .located_at(container.argument("csi-address")),
+                        .located_at(container.argument_with_flag("csi-address")),
                     message,
                 ));
             }
@@ -242,7 +247,7 @@ fn check_sidecars_reach_driver(
     if agree && failed.len() == clients.len() && failed.len() > 1 {
         failed.truncate(1);
         failed[0].0 = FindingCase::for_object(workload.object)
-            .located_at(clients[0].0.argument("csi-address"));
+            .located_at(clients[0].0.argument_with_flag("csi-address"));
     }
     for (case, message) in failed {
         findings.fail(case, message);
@@ -255,20 +260,20 @@ fn sidecar_socket<'a>(
     workload: &Workload<'a>,
     container: &Container<'a>,
     sidecar: &Sidecar,
-) -> Result<(PathBuf, Place), Problem> {
+) -> Result<(PathBuf, PathLocation), Problem> {
     let unknown = || Problem::NotTested(hidden_paths_reason(workload));
     if workload.is_for_windows() {
         return Err(unknown());
     }
-    let address = container.socket(sidecar).ok_or_else(unknown)?;
+    let address = container.socket_address(sidecar).ok_or_else(unknown)?;
     if address.contains("$(") {
         return Err(Problem::Failed(format!(
             "the address {address} uses a variable that the container does not define"
         )));
     }
     let path = socket_path(&address).ok_or_else(unknown)?;
-    match locate(workload, container, &path) {
-        Place::Unknown => Err(unknown()),
+    match resolve_path(workload, container, &path) {
+        PathLocation::Unknown => Err(unknown()),
         place => Ok((path, place)),
     }
 }
@@ -283,10 +288,10 @@ fn expect_sidecar_reaches_driver<'a>(
 ) -> Result<(), Problem> {
     let (path, place) = sidecar_socket(workload, container, sidecar)?;
     let message = format!("the sidecar's socket {} is {place}", path.display());
-    if place == Place::Container {
+    if place == PathLocation::Container {
         return Err(Problem::Failed(message));
     }
-    let is_on_host = matches!(place, Place::Host(_));
+    let is_on_host = matches!(place, PathLocation::Host(_));
     let sockets_of_all_workloads = || {
         installation
             .workloads
@@ -297,7 +302,7 @@ fn expect_sidecar_reaches_driver<'a>(
     };
     if possible_sockets(workload).any(|own| own == place)
         || (is_on_host
-            && installation.sockets.get_or_init(sockets_of_all_workloads).contains(&place))
+            && installation.socket_locations.get_or_init(sockets_of_all_workloads).contains(&place))
     {
         return Ok(());
     }
@@ -305,9 +310,9 @@ fn expect_sidecar_reaches_driver<'a>(
     let has_access = |driver: &&Container<'a>| {
         mounts(workload, driver).iter().any(|mount| mount.source.contains(&place))
     };
-    let with_access: Vec<_> = workload.drivers().filter(has_access).collect();
+    let with_access: Vec<_> = workload.driver_candidates().filter(has_access).collect();
     let configured: Vec<_> = workload
-        .drivers()
+        .driver_candidates()
         .filter_map(|driver| Some((driver, configured_endpoint(driver)?)))
         .collect();
     // Any other container with access to the volume could listen there by default.
@@ -325,27 +330,27 @@ fn expect_sidecar_reaches_driver<'a>(
             "{message}, but the socket {} of the container {} is {}",
             own.display(),
             driver.name,
-            locate(workload, driver, own)
+            resolve_path(workload, driver, own)
         ))),
         None if with_access.is_empty() && !is_on_host => {
             Err(Problem::Failed(format!("{message}, which no driver mounts")))
         }
         _ => Err(Problem::NotTested(format!(
             "the manifests do not show where the driver of {} listens",
-            workload.label
+            workload.kind_and_name
         ))),
     }
 }
 
 /// Returns every location at which a workload's drivers might listen. Any path in a driver's
 /// arguments or variables counts.
-fn possible_sockets(workload: &Workload<'_>) -> impl Iterator<Item = Place> {
-    workload.drivers().flat_map(move |driver| {
-        let paths = driver.tokens().filter(|token| token.contains('/')).map(clean);
+fn possible_sockets(workload: &Workload<'_>) -> impl Iterator<Item = PathLocation> {
+    workload.driver_candidates().flat_map(move |driver| {
+        let paths = driver.tokens().filter(|token| token.contains('/')).map(normalize_path);
         configured_endpoint(driver)
             .into_iter()
             .chain(paths)
-            .map(move |path| locate(workload, driver, &path))
+            .map(move |path| resolve_path(workload, driver, &path))
     })
 }
 
@@ -359,7 +364,7 @@ fn serves_several_sockets<'a>(workload: &Workload<'a>, driver: &Container<'a>) -
     let (files, places): (HashSet<_>, HashSet<_>) =
         sockets.map(|(path, place)| (path.file_name().map(PathBuf::from), place)).unzip();
     let is_used = configured_endpoint(driver)
-        .is_some_and(|own| places.contains(&locate(workload, driver, &own)));
+        .is_some_and(|own| places.contains(&resolve_path(workload, driver, &own)));
     places.len() > files.len() && !is_used
 }
 
@@ -367,7 +372,9 @@ fn serves_several_sockets<'a>(workload: &Workload<'a>, driver: &Container<'a>) -
 /// a usual flag or `CSI_ENDPOINT` gives the complete path.
 fn configured_endpoint(driver: &Container<'_>) -> Option<PathBuf> {
     let address = match &driver.sidecar {
-        Some(sidecar) if sidecar.origin == Origin::BuiltIn => driver.socket(sidecar)?,
+        Some(sidecar) if sidecar.origin == Implementation::LinkedLibraries => {
+            driver.socket_address(sidecar)?
+        }
         Some(_) => return None,
         None => {
             let flags = driver.flags();
@@ -400,18 +407,23 @@ fn registration_paths<'a>(
     container: &Container<'a>,
     sidecar: &Sidecar,
 ) -> Result<RegistrationPaths, Problem> {
-    if sidecar.origin != Origin::BuiltIn
+    if sidecar.origin != Implementation::LinkedLibraries
         && matches!(
             expect_sidecar_reaches_driver(installation, workload, container, sidecar),
             Err(Problem::Failed(_))
         )
     {
-        return Err(Problem::NotTested(format!("{} fails CSI-ID-310", workload.label)));
+        return Err(Problem::NotTested(format!("{} fails CSI-ID-310", workload.kind_and_name)));
     }
     let (path, place) = sidecar_socket(workload, container, sidecar)?;
     let given = match sidecar.flags.get("kubelet-registration-path") {
-        Setting::Given(given) => clean(given.strip_prefix("unix:").unwrap_or(given)),
-        Setting::Absent if matches!(sidecar.origin, Origin::Agent | Origin::BuiltIn) => {
+        Setting::Given(given) => normalize_path(given.strip_prefix("unix:").unwrap_or(given)),
+        Setting::Absent
+            if matches!(
+                sidecar.origin,
+                Implementation::Agent | Implementation::LinkedLibraries
+            ) =>
+        {
             path.clone()
         }
         Setting::Absent => {
@@ -420,7 +432,7 @@ fn registration_paths<'a>(
         Setting::Hidden => return Err(Problem::NotTested(hidden_paths_reason(workload))),
     };
     match place {
-        Place::Host(real) => Ok(RegistrationPaths { given, real }),
+        PathLocation::Host(real) => Ok(RegistrationPaths { given, real }),
         _ => Err(Problem::Failed(format!(
             "the socket {} is {place}, not on the host",
             path.display()
@@ -435,7 +447,7 @@ fn with_registration_path_fix(
     registrar: &Container<'_>,
     real: &Path,
 ) -> FindingCase {
-    let case = case.located_at(registrar.argument("kubelet-registration-path"));
+    let case = case.located_at(registrar.argument_with_flag("kubelet-registration-path"));
     case.with_fix(
         "Correct the hostPath, or use this argument:",
         format!("- --kubelet-registration-path={}", real.display()),
@@ -467,15 +479,18 @@ fn check_kubelet_dir_is_mounted(
 ) {
     findings.pass();
     for directory in ["pods", "plugins/kubernetes.io/csi"].map(|name| kubelet_dir.join(name)) {
-        let on_host = Place::Host(directory.clone());
-        if workload.drivers().any(|driver| locate(workload, driver, &directory) == on_host) {
+        let on_host = PathLocation::Host(directory.clone());
+        if workload
+            .driver_candidates()
+            .any(|driver| resolve_path(workload, driver, &directory) == on_host)
+        {
             continue;
         }
         let usual = Path::new("/var/lib/kubelet")
             .join(directory.strip_prefix(kubelet_dir).unwrap_or(&directory));
-        for driver in workload.drivers() {
+        for driver in workload.driver_candidates() {
             let intended_mount = mounts(workload, driver).into_iter().rfind(|mount| {
-                let Place::Host(source) = &mount.source else { return false };
+                let PathLocation::Host(source) = &mount.source else { return false };
                 let is_for_pods = directory.ends_with("pods")
                     && source.parent().is_some()
                     && (directory.starts_with(source)
@@ -490,7 +505,7 @@ fn check_kubelet_dir_is_mounted(
                 kubelet_dir.display(),
                 directory.display(),
                 driver.name,
-                locate(workload, driver, &directory)
+                resolve_path(workload, driver, &directory)
             );
             let case = FindingCase::for_container(workload, driver).with_suffix("mount");
             return findings.fail(case.located_at(&mount.spec["mountPath"]), message);

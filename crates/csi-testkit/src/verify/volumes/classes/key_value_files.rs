@@ -6,7 +6,7 @@ use std::io;
 
 use serde_json::Value;
 
-use csi_manifests::objects::invalid;
+use csi_manifests::objects::invalid_data;
 
 /// The keys and values of parameters or of a secret.
 pub(super) type StringMap = HashMap<String, String>;
@@ -70,7 +70,7 @@ pub(super) fn read_assignments(text: &str) -> io::Result<Option<StringMap>> {
                 None => continue,
             },
         };
-        return Err(invalid(format!("line {number}: {problem}")));
+        return Err(invalid_data(format!("line {number}: {problem}")));
     }
     Ok(Some(values).filter(|values| !values.is_empty()))
 }
@@ -95,11 +95,12 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Key
     let is_for_rpc = |key: &String| key.strip_suffix("Secret").is_some_and(is_rpc);
     // The file is parsed again into strings, which keeps `0640` and `1.10` as they are written, as
     // csi-sanity does.
-    let unreadable = |_| invalid("expected one document, each key once, and text as each value");
+    let unreadable =
+        |_| invalid_data("expected one document, each key once, and text as each value");
     if !map.keys().any(is_for_rpc) {
         if let Some((key, _)) = map.iter().find(|(_, value)| value.is_object() || value.is_array())
         {
-            return Err(invalid(format!(
+            return Err(invalid_data(format!(
                 "expected a Kubernetes object, or plain keys and values, got a nested value for \
                  {key:?}"
             )));
@@ -109,7 +110,7 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Key
         ))));
     }
     if let Some(key) = map.keys().find(|key| !is_for_rpc(key)) {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "expected the keys of csi-sanity's secrets, such as CreateVolumeSecret, got {key:?}"
         )));
     }

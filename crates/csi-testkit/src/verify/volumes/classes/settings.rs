@@ -7,8 +7,10 @@ use serde_json::Value;
 
 use super::key_value_files::{RPCS_WITH_SECRETS, StringMap};
 use super::{Classes, Secret, string_map, text_at};
-use csi_manifests::objects::invalid;
-use csi_manifests::reserved_parameters::{FOR_SNAPSHOTS, FOR_VOLUMES, RESERVED, Reserved};
+use csi_manifests::objects::invalid_data;
+use csi_manifests::reserved_parameters::{
+    RESERVED_PREFIX, ReservedParameters, SNAPSHOT_CLASS_PARAMETERS, STORAGE_CLASS_PARAMETERS,
+};
 
 /// The top-level fields that a StorageClass or a VolumeSnapshotClass can have.
 const CLASS_FIELDS: [&str; 12] = [
@@ -69,12 +71,13 @@ impl Classes {
         let is_used =
             |name: &&String| storage.iter().chain(&snapshot).any(|class| name_of(class) == *name);
         if let Some(name) = self.chosen_names.iter().find(|name| !is_used(name)) {
-            return Err(invalid(format!(
+            return Err(invalid_data(format!(
                 "the files have no class {name:?} for the driver {driver:?}"
             )));
         }
-        let for_volumes = class_parameters(storage, &self.parameters, &FOR_VOLUMES)?;
-        let for_snapshots = class_parameters(snapshot, &self.snapshot_parameters, &FOR_SNAPSHOTS)?;
+        let for_volumes = class_parameters(storage, &self.parameters, &STORAGE_CLASS_PARAMETERS)?;
+        let for_snapshots =
+            class_parameters(snapshot, &self.snapshot_parameters, &SNAPSHOT_CLASS_PARAMETERS)?;
 
         let references = RPCS_WITH_SECRETS.map(|(rpc, purpose)| {
             let is_for_snapshots = purpose.starts_with("snapshotter");
@@ -86,9 +89,10 @@ impl Classes {
         });
         self.assign_secrets(&references, &mut settings)?;
 
-        let fs_type = [&format!("{RESERVED}fstype"), "fstype"].into_iter().find_map(|wanted| {
-            for_volumes.iter().find(|(key, _)| key.eq_ignore_ascii_case(wanted))
-        });
+        let fs_type =
+            [&format!("{RESERVED_PREFIX}fstype"), "fstype"].into_iter().find_map(|wanted| {
+                for_volumes.iter().find(|(key, _)| key.eq_ignore_ascii_case(wanted))
+            });
         settings.fs_type = fs_type.map(|(_, name)| name.clone()).unwrap_or_default();
         settings.has_snapshot_class = snapshot.is_some() || self.snapshot_parameters.is_some();
         settings.mount_options = mount_options(storage)?;
@@ -129,7 +133,7 @@ impl Classes {
             kind != "StorageClass" && siblings.any(|other| driver_of(other) == driver_of(class))
         };
         match (&own_classes[..], others.iter().find(|class| !belongs_to_other_driver(class))) {
-            ([], Some(other)) => Err(invalid(format!(
+            ([], Some(other)) => Err(invalid_data(format!(
                 "the {kind} is for {:?}, but the driver is {driver:?}",
                 driver_of(other)
             ))),
@@ -140,7 +144,7 @@ impl Classes {
             }
             (several, _) => {
                 let names: Vec<_> = several.iter().map(|class| name_of(class)).collect();
-                Err(invalid(format!(
+                Err(invalid_data(format!(
                     "expected one {kind} for the driver, got {names:?}; select one with \
                      --class-name"
                 )))
@@ -236,7 +240,7 @@ impl Classes {
                 .filter(|name| !is_given(name))
                 .collect();
             if missing.len() > 1 {
-                return Err(invalid(format!(
+                return Err(invalid_data(format!(
                     "the classes need the Secrets {:?}; add each as a Secret of that name with \
                      --secrets",
                     Vec::from_iter(missing)
@@ -257,9 +261,11 @@ impl Classes {
         }
         let labels: BTreeSet<_> = candidates.iter().map(|secret| secret.label()).collect();
         match labels.len() {
-            0 => Err(invalid(format!("a class needs the Secret {name:?}; add it with --secrets"))),
+            0 => Err(invalid_data(format!(
+                "a class needs the Secret {name:?}; add it with --secrets"
+            ))),
             1 => Ok(candidates),
-            _ => Err(invalid(format!(
+            _ => Err(invalid_data(format!(
                 "expected one Secret for {name:?}, got {}; give only the right one with --secrets",
                 Vec::from_iter(labels).join(" and ")
             ))),
@@ -291,13 +297,14 @@ impl Secret {
 fn class_parameters(
     class: Option<&Value>,
     plain_parameters: &Option<StringMap>,
-    reserved: &Reserved,
+    reserved: &ReservedParameters,
 ) -> io::Result<StringMap> {
     let Some(class) = class else { return Ok(plain_parameters.clone().unwrap_or_default()) };
     let kind = text_at(class, "/kind");
-    let rejected = |reason: String| invalid(format!("the {kind} {:?}: {reason}", name_of(class)));
+    let rejected =
+        |reason: String| invalid_data(format!("the {kind} {:?}: {reason}", name_of(class)));
     if plain_parameters.is_some() {
-        return Err(invalid(format!(
+        return Err(invalid_data(format!(
             "expected a {kind} or a file of plain parameters, got both; secrets belong after \
              --secrets"
         )));
@@ -324,7 +331,7 @@ fn parameters_for_driver(
     remarks: &mut Vec<String>,
 ) -> StringMap {
     if is_class {
-        parameters.retain(|key, _| !key.starts_with(RESERVED));
+        parameters.retain(|key, _| !key.starts_with(RESERVED_PREFIX));
     } else if !parameters.is_empty() {
         let keys = BTreeSet::from_iter(parameters.keys());
         remarks.push(format!("sending these keys as parameters, not as secrets: {keys:?}"));
@@ -334,8 +341,9 @@ fn parameters_for_driver(
 
 fn mount_options(class: Option<&Value>) -> io::Result<Vec<String>> {
     let options = class.map(|class| class["mountOptions"].clone()).unwrap_or_default();
-    let options: Option<Vec<String>> = serde_json::from_value(options)
-        .map_err(|_| invalid("invalid mountOptions: expected a list with text as each entry"))?;
+    let options: Option<Vec<String>> = serde_json::from_value(options).map_err(|_| {
+        invalid_data("invalid mountOptions: expected a list with text as each entry")
+    })?;
     Ok(options.unwrap_or_default())
 }
 
@@ -348,11 +356,11 @@ fn secret_reference<'a>(parameters: &'a StringMap, purpose: &str) -> Option<Secr
         format!("csi{}Secret", purpose.split('-').map(capitalized).collect::<String>());
     let keys = [
         [
-            format!("{RESERVED}{purpose}-secret-name"),
-            format!("{RESERVED}{purpose}-secret-namespace"),
+            format!("{RESERVED_PREFIX}{purpose}-secret-name"),
+            format!("{RESERVED_PREFIX}{purpose}-secret-namespace"),
         ],
         [format!("{deprecated}Name"), format!("{deprecated}Namespace")],
-        [format!("{RESERVED}secret-name"), format!("{RESERVED}secret-namespace")],
+        [format!("{RESERVED_PREFIX}secret-name"), format!("{RESERVED_PREFIX}secret-namespace")],
     ];
     keys.iter().find_map(|[name, namespace]| {
         let namespace = parameters.get(namespace).map_or("", String::as_str);
@@ -366,11 +374,11 @@ fn merge_secrets(secrets: &[&Secret]) -> io::Result<StringMap> {
     let mut merged = StringMap::new();
     for secret in secrets {
         let values = secret.values.as_ref();
-        for (key, value) in
-            values.map_err(|reason| invalid(format!("the Secret {:?}: {reason}", secret.name)))?
+        for (key, value) in values
+            .map_err(|reason| invalid_data(format!("the Secret {:?}: {reason}", secret.name)))?
         {
             if merged.insert(key.clone(), value.clone()).is_some_and(|other| other != *value) {
-                return Err(invalid(format!(
+                return Err(invalid_data(format!(
                     "two secrets have different values for {key:?}; let the StorageClass say which \
                      RPC gets which Secret"
                 )));
