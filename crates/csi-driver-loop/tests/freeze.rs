@@ -183,7 +183,7 @@ async fn a_snapshot_of_a_thin_volume_succeeds_right_after_many_files_in_the_volu
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_driver_that_gets_sigterm_while_freezing_a_volume_for_a_snapshot_unfreezes_the_volume() {
+async fn a_second_sigterm_while_a_volume_is_frozen_for_a_snapshot_unfreezes_the_volume() {
     let mut node = TestNode::start().await;
     let (volume, path) = create_staged_volume(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());

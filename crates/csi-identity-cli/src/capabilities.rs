@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn capabilities_command_prints_unknown_and_empty_capabilities_instead_of_dropping_them() {
+    fn capabilities_command_prints_a_placeholder_for_an_unrecognized_or_empty_capability() {
         let service = |number| Some(Type::Service(Service { r#type: number }));
         let types = [
             service(1),

@@ -150,8 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_create_metadata_and_default_fstype_flags_are_accepted_without_the_leader_election_flag()
-     {
+    fn the_flags_for_extra_create_metadata_and_default_fstype_do_not_require_leader_election() {
         let flags = ["agent", "--extra-create-metadata", "--default-fstype=xfs"];
         let matches = ControllerFlags::augment_args(Command::new("")).try_get_matches_from(flags);
         let ControllerConfig { options, settings } =

@@ -161,7 +161,7 @@ mod tests {
     use super::wrap_line;
 
     #[test]
-    fn a_table_row_that_is_wider_than_the_terminal_continues_below_its_last_column() {
+    fn a_table_row_that_is_wider_than_the_terminal_wraps_within_its_last_column() {
         assert_eq!(wrap_line("  fix   Use lower case.\n", 80), "  fix   Use lower case.\n");
         assert_eq!(
             wrap_line("  fix   Use lower case.\n", 18),

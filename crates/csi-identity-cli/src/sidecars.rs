@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_binary_acts_as_an_upstream_sidecar_only_if_its_file_name_is_the_name_of_that_sidecar() {
+    fn the_file_name_of_the_executable_decides_whether_the_program_acts_as_an_upstream_sidecar() {
         assert!(parse_line("/usr/bin/csi-identity agent").is_none());
         assert!(parse_line("/livenessprobe/csi-identity agent").is_none());
         assert!(parse_line("/bin/livenessprobe").is_some());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn each_sidecar_such_as_csi_attacher_accepts_its_own_controller_flags_but_not_those_of_others()
+    fn each_sidecar_accepts_the_flags_of_its_own_controller_but_not_the_flags_of_other_controllers()
     {
         use Controller::*;
         let settings = Settings::augment_args(clap::Command::new(""));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_value_is_only_a_warning_for_sidecar_flags_that_earlier_releases_ignored() {
+    fn an_invalid_value_of_a_formerly_ignored_sidecar_flag_causes_a_warning_instead_of_an_error() {
         let ParsedController { settings, translation, .. } = parse_controller_line(
             "csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m",
         );
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn csi_provisioner_reads_flags_after_a_positional_argument_but_csi_attacher_ignores_them() {
+    fn flags_after_a_positional_argument_are_read_by_csi_provisioner_but_ignored_by_csi_attacher() {
         for (name, expected) in [("csi-provisioner", "xfs"), ("csi-attacher", "")] {
             let ParsedController { settings, translation, .. } = parse_controller_line(&format!(
                 "{name} --leader-election true --default-fstype=xfs"

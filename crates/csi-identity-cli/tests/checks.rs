@@ -180,7 +180,7 @@ fn serve_command_reloads_its_config_file_after_an_edit() {
 }
 
 #[test]
-fn agent_command_exits_on_an_invalid_config_file_only_if_the_config_flag_names_that_file() {
+fn an_invalid_config_file_is_fatal_for_the_agent_command_if_given_with_the_config_flag() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let file = write_config(&node, "checks: [{name: pool, pth: /}]");
@@ -197,7 +197,7 @@ fn agent_command_exits_on_an_invalid_config_file_only_if_the_config_flag_names_t
 }
 
 #[test]
-fn agent_command_warns_about_config_keys_that_only_the_serve_command_uses() {
+fn agent_command_warns_about_config_keys_that_are_meant_for_the_serve_command() {
     let node = TestNode::new();
     let agent = start_agent_with_config(&node, "while_starting: error\nchecks: []");
     wait_for(|| agent.stderr().contains("while_starting has no effect"));
@@ -260,14 +260,14 @@ fn replacing_a_failing_readiness_check_keeps_the_driver_unready_until_the_new_ch
 }
 
 #[test]
-fn config_file_accepts_a_commit_hash_that_looks_like_a_huge_float_in_the_plugin_manifest() {
+fn a_commit_hash_in_the_config_file_is_accepted_even_if_the_hash_looks_like_a_huge_float() {
     let node = TestNode::new();
     let file = write_config(&node, "plugin_info: {manifest: {commit: 1234e567}}");
     run_cli(&format!("config check {file}")).assert_exit(0, &["is valid"]);
 }
 
 #[test]
-fn an_http_readiness_check_passes_on_a_slow_302_response_and_pauses_between_requests() {
+fn an_http_readiness_check_passes_if_the_server_responds_slowly_with_status_302() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let array = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -308,7 +308,7 @@ fn all_health_endpoints_fail_after_the_driver_socket_is_deleted() {
 }
 
 #[test]
-fn serve_command_registers_the_driver_after_a_config_edit_even_if_the_driver_is_not_ready() {
+fn serve_command_registers_an_unready_driver_with_the_kubelet_after_the_config_file_is_edited() {
     let node = TestNode::new();
     let file = write_config(&node, "checks: []");
     let flags = node.registration_flags();

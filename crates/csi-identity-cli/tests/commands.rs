@@ -120,7 +120,7 @@ fn capabilities_command_prints_the_capabilities_that_the_driver_declares() {
 }
 
 #[test]
-fn probe_command_reports_whether_the_driver_is_ready_unready_failing_or_absent() {
+fn probe_command_reports_the_readiness_of_the_driver_in_its_output_and_exit_code() {
     let node = TestNode::new();
     let probe = format!("probe -e {}", node.socket());
     run_cli(&probe).assert_exit(2, &[&node.socket()]);
@@ -177,7 +177,7 @@ fn the_json_log_format_writes_one_json_object_per_line() {
 }
 
 #[test]
-fn explain_command_predicts_how_kubelet_and_sidecars_react_and_exits_with_1_if_probe_fails() {
+fn explain_command_exits_with_0_for_a_healthy_driver_and_with_1_if_probe_returns_an_error() {
     let node = TestNode::new();
     let explain = format!("explain -e {}", node.socket());
     run_cli(&explain).assert_exit(2, &[&node.socket()]);
@@ -237,7 +237,8 @@ fn verify_command_starts_the_driver_from_a_shell_command_and_reports_a_failed_st
 }
 
 #[test]
-fn verify_command_with_one_socket_flag_reports_a_service_that_is_declared_but_not_served() {
+fn verify_command_reports_a_declared_but_missing_service_if_told_that_the_driver_has_a_single_socket()
+ {
     let driver = "serve --name disk.acme.io --vendor-version 1 --capability CONTROLLER_SERVICE";
     let driver = format!("{} {driver}", binary_path().display());
     let verify = |options: &str| {
@@ -259,7 +260,7 @@ fn verify_command_lists_its_conformance_rules_and_explain_command_describes_one_
 }
 
 #[test]
-fn verify_command_reports_container_arguments_in_manifests_that_this_binary_would_reject() {
+fn verify_command_reports_invalid_arguments_of_csi_identity_containers_in_manifests() {
     let directory = tempfile::tempdir().unwrap();
     let [pod, other] = ["pod.yaml", "other.yaml"].map(|name| directory.path().join(name));
     fs::write(&other, "kind: Namespace").unwrap();
@@ -313,7 +314,8 @@ fn demo_command_removes_its_temporary_directory() {
 }
 
 #[test]
-fn simulated_kubelet_with_once_flag_exits_with_0_only_if_the_named_driver_registers() {
+fn simulated_kubelet_in_one_shot_mode_reports_by_exit_code_whether_the_expected_driver_registered()
+{
     let node = TestNode::new();
     let _driver = node.start_driver();
     let _agent = node.start_agent("");
@@ -326,7 +328,7 @@ fn simulated_kubelet_with_once_flag_exits_with_0_only_if_the_named_driver_regist
 }
 
 #[test]
-fn simulated_kubelet_writes_the_node_the_csinode_and_a_trace_of_its_calls_to_files() {
+fn simulated_kubelet_writes_its_kubernetes_objects_and_its_call_trace_to_files() {
     let node = TestNode::new();
     let _driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=z1");
     let _agent = node.start_agent("");

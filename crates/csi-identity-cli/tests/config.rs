@@ -58,7 +58,7 @@ fn config_errors_are_reported_with_line_and_column() {
 }
 
 #[test]
-fn config_file_accepts_quoted_numbers_env_variables_and_readiness_checks_given_as_one_string() {
+fn config_file_accepts_alternative_notations_such_as_quoted_numbers() {
     for config in [
         "node: {node_id: $HOME}",
         "node: {node_id: a, max_volumes_per_node: \"16\"}",
@@ -150,7 +150,7 @@ fn flags_override_the_settings_of_the_config_file() {
 }
 
 #[test]
-fn a_json_file_with_only_the_response_of_one_identity_rpc_is_accepted_as_a_config_file() {
+fn the_json_response_of_an_identity_rpc_is_accepted_as_a_config_file() {
     for (response, command, expected) in [
         (
             r#"{"name": "a.acme.io", "vendor_version": "2", "manifest": {"url": "https://a"}}"#,

@@ -142,7 +142,7 @@ fn the_demo_output_shown_in_the_readmes_matches_what_the_demo_command_prints() {
 
 // The tests of the crate csi-identity run the example itself.
 #[test]
-fn readmes_and_guides_contain_the_exact_code_of_the_identity_example() {
+fn readmes_and_guides_contain_an_unchanged_copy_of_the_example_driver_code() {
     let example =
         fs::read_to_string(repository_root().join("crates/csi-identity/examples/identity.rs"));
     let code = example.unwrap().split_once("\n\n").unwrap().1.to_owned();

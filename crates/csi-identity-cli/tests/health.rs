@@ -15,7 +15,7 @@ fn assert_health_statuses(agent: &CliProcess, healthz: u16, livez: u16, readyz: 
 }
 
 #[test]
-fn http_health_endpoints_distinguish_ready_starting_failing_and_stopped_drivers_by_status_code() {
+fn the_status_codes_of_the_http_health_endpoints_follow_the_state_of_the_driver() {
     let node = TestNode::new();
     let agent = CliProcess::start(&format!(
         "agent -e {} --http-endpoint 127.0.0.1:PORT --probe-timeout 20s",
@@ -54,7 +54,7 @@ fn http_health_endpoints_distinguish_ready_starting_failing_and_stopped_drivers_
 }
 
 #[test]
-fn registrationz_endpoint_returns_200_only_after_the_kubelet_has_registered_the_driver() {
+fn registrationz_endpoint_fails_until_the_kubelet_has_registered_the_driver() {
     let node = TestNode::new();
     let agent = node.start_agent("");
     wait_for_registration_state(&agent, "waiting_for_plugin");

@@ -98,7 +98,7 @@ fn http_proxy_variables_apply_to_a_remote_api_server_but_not_to_a_loopback_addre
 }
 
 #[test]
-fn status_command_runs_the_kubeconfig_exec_plugin_only_once_for_all_requests() {
+fn status_command_runs_the_kubeconfig_exec_plugin_once_for_all_requests() {
     let login = login_plugin(r#"echo >> logins; echo '{"status": {"token": "fresh"}}'"#);
     let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
     let home = HomeDirectory::new(&server, login);
@@ -117,7 +117,7 @@ fn status_command_times_out_if_the_kubeconfig_exec_plugin_hangs() {
 }
 
 #[test]
-fn kubeconfig_errors_show_the_cause_but_no_rust_types_or_secrets() {
+fn kubeconfig_errors_show_the_cause_without_rust_type_names_and_without_secrets() {
     let closed_url = format!("http://127.0.0.1:{}", free_port());
     let broken = HomeDirectory::new(&closed_url, json!({}));
     broken.write(".kube/config", "users:\n- {name: u, user: {token: [secret]}}");
@@ -162,7 +162,7 @@ fn a_password_in_the_api_server_url_is_not_printed() {
 }
 
 #[test]
-fn reading_an_endless_input_file_or_endless_exec_plugin_output_fails_at_a_size_limit() {
+fn reading_endless_data_from_a_file_or_a_kubeconfig_exec_plugin_fails_at_a_size_limit() {
     let closed_url = format!("http://127.0.0.1:{}", free_port());
     for (user, args) in [
         (json!({}), "status --kubeconfig /dev/zero"),

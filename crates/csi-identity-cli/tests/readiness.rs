@@ -29,7 +29,7 @@ fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut set_backend_up:
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_tcp_readiness_check_can_connect() {
+fn driver_readiness_depends_on_whether_the_tcp_readiness_check_can_connect() {
     let port = free_port();
     let mut listener = None;
     assert_probe_tracks_backend(&TestNode::new(), &format!("tcp: \"127.0.0.1:{port}\""), |is_up| {
@@ -38,7 +38,7 @@ fn the_driver_is_ready_only_while_its_tcp_readiness_check_can_connect() {
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_http_readiness_check_gets_status_200() {
+fn driver_readiness_depends_on_whether_the_http_readiness_check_gets_status_200() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = server.local_addr().unwrap();
     let node = TestNode::new();
@@ -63,7 +63,7 @@ fn the_driver_is_ready_only_while_its_http_readiness_check_gets_status_200() {
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_readiness_command_succeeds_or_its_readiness_file_exists() {
+fn driver_readiness_depends_on_whether_a_configured_command_succeeds_or_a_configured_file_exists() {
     for check in ["exec: [test, -e, FILE]", "path: FILE", "path: FILE, on_failure: error"] {
         let node = TestNode::new();
         let file = node.path("ready");
@@ -74,7 +74,7 @@ fn the_driver_is_ready_only_while_its_readiness_command_succeeds_or_its_readines
 }
 
 #[test]
-fn the_driver_is_ready_only_while_its_readiness_check_finds_the_configured_filesystem_mounted() {
+fn driver_readiness_depends_on_whether_the_configured_filesystem_is_mounted() {
     let node = TestNode::new();
     let link = node.path("mounted");
     assert_probe_tracks_backend(
@@ -88,7 +88,7 @@ fn the_driver_is_ready_only_while_its_readiness_check_finds_the_configured_files
 }
 
 #[test]
-fn the_driver_is_ready_only_while_the_grpc_server_of_its_readiness_check_runs() {
+fn driver_readiness_depends_on_whether_the_configured_grpc_backend_is_running() {
     for service in ["csi", "health"] {
         let node = TestNode::new();
         let backend = TestNode::new();

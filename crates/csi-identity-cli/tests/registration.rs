@@ -11,7 +11,7 @@ use crate::cli_process::{CliProcess, HttpResponse, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 #[test]
-fn the_kubelet_gets_the_name_endpoint_and_node_info_of_a_registered_driver() {
+fn the_kubelet_receives_the_plugin_info_and_the_node_info_during_driver_registration() {
     // The newer kubelet sends an encoded path as `:authority`.
     for version in ["1.28", "1.36"] {
         let node = TestNode::new();
@@ -39,7 +39,7 @@ fn the_kubelet_gets_the_name_endpoint_and_node_info_of_a_registered_driver() {
 }
 
 #[test]
-fn by_default_the_registration_socket_appears_only_when_the_driver_is_ready() {
+fn by_default_the_registration_socket_is_not_created_while_the_driver_is_unready() {
     let node = TestNode::new();
     let driver = node.start_unready_driver();
     let agent = node.start_agent("");
@@ -94,7 +94,7 @@ fn agent_command_registers_the_driver_with_the_kubelet_again_after_its_own_resta
 }
 
 #[test]
-fn a_restarted_driver_is_registered_again_only_if_its_node_id_changed() {
+fn a_restarted_driver_is_not_registered_again_unless_its_node_id_changed() {
     let node = TestNode::new();
     let agent = node.start_agent("");
     let driver = node.start_driver();
@@ -286,7 +286,7 @@ fn simulated_kubelet_refuses_a_driver_whose_hostname_topology_label_differs_from
 }
 
 #[test]
-fn agent_command_warns_only_once_if_it_cannot_reach_an_api_server_to_publish_the_driver_status() {
+fn agent_command_warns_once_if_publishing_the_driver_status_to_the_api_server_keeps_failing() {
     let unreachable = format!("--master http://127.0.0.1:{}", crate::cli_process::free_port());
     for (server, text, attempts) in [("", "no API server", 1), (&*unreachable, "cannot publish", 3)]
     {

@@ -110,7 +110,7 @@ fn healthz_endpoint_of_the_registrar_sidecar_returns_200_when_the_registration_s
 }
 
 #[test]
-fn sidecars_exit_immediately_for_help_version_and_invalid_flags() {
+fn sidecars_exit_immediately_if_asked_for_help_or_version_or_if_a_flag_is_invalid() {
     let path = "--kubelet-registration-path=/var/lib/kubelet/plugins/a/csi.sock";
     for (name, args, succeeds, text) in [
         (REGISTRAR, "--help", true, "/run/csi/socket"),
@@ -144,7 +144,7 @@ fn sidecars_accept_upstream_flags_that_have_no_effect() {
 }
 
 #[test]
-fn the_attacher_sidecar_logs_each_ignored_flag_exactly_once() {
+fn the_attacher_sidecar_logs_each_ignored_flag_once() {
     let node = TestNode::new();
     // The API server is never contacted, because the controllers wait for a driver first.
     let flags =
@@ -169,8 +169,8 @@ fn the_registrar_sidecar_registers_a_driver_that_is_not_ready() {
 }
 
 #[test]
-fn a_driver_with_a_topology_label_reserved_by_kubernetes_registers_only_if_the_node_has_the_label()
-{
+fn the_kubelet_refuses_a_driver_with_a_reserved_topology_label_unless_the_node_already_has_the_label()
+ {
     let label = "topology.kubernetes.io/protocol.iscsi=csi.huawei.com";
     let node = TestNode::new();
     let _driver = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));

@@ -142,7 +142,7 @@ fn after_sigterm_the_driver_deregisters_from_the_kubelet_before_its_in_flight_ca
 }
 
 #[test]
-fn stopping_the_verify_command_also_stops_the_driver_that_it_started() {
+fn stopping_the_verify_command_also_stops_the_driver_process_under_test() {
     let node = TestNode::new();
     let driver =
         format!("{} serve --name disk.acme.io --vendor-version 1", binary_path().display());
@@ -154,7 +154,7 @@ fn stopping_the_verify_command_also_stops_the_driver_that_it_started() {
 }
 
 #[test]
-fn simulated_kubelet_with_once_flag_exits_with_1_on_sigterm_before_any_driver_registers() {
+fn simulated_kubelet_in_one_shot_mode_exits_with_1_if_stopped_before_any_driver_registers() {
     let node = TestNode::new();
     let _unresponsive_driver = UnixListener::bind(node.socket()).unwrap();
     let kubelet = CliProcess::start(&format!("kubelet --root-dir {} --once", node.path("")));

@@ -44,7 +44,7 @@ fn serve_command_fails_if_another_process_listens_on_the_driver_socket() {
 }
 
 #[test]
-fn serve_command_fails_and_keeps_a_file_at_its_socket_path_that_is_not_a_stream_socket() {
+fn serve_command_fails_without_deleting_anything_if_another_kind_of_file_is_at_its_socket_path() {
     let node = TestNode::new();
     fs::write(node.path("file"), "data").unwrap();
     fs::create_dir(node.path("folder")).unwrap();
@@ -82,7 +82,7 @@ fn a_stopping_driver_removes_its_socket_file_unless_another_process_has_replaced
 }
 
 #[test]
-fn exactly_one_of_two_drivers_that_start_concurrently_on_the_same_socket_path_binds_it() {
+fn if_two_drivers_start_concurrently_on_the_same_socket_path_one_runs_and_the_other_exits() {
     let node = TestNode::new();
     for _ in 0..5 {
         let mut drivers = [start_serve(&node.socket()), start_serve(&node.socket())];

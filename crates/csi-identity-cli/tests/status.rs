@@ -346,15 +346,14 @@ To examine a node, with your own build of the image csi-identity:
 }
 
 #[test]
-fn status_command_prefers_a_node_that_has_the_driver_in_its_kubectl_debug_suggestion() {
+fn status_command_suggests_kubectl_debug_on_a_node_where_the_driver_is_installed() {
     let mut cluster = FakeCluster::with_nodes(&["b"]);
     cluster.add("csinodes", json!({"metadata": {"name": "a"}, "spec": {}}));
     cluster.run_status(DRIVER).assert_exit(0, &["absent from a", "debug node/b"]);
 }
 
 #[test]
-fn status_command_shows_a_driver_as_ready_only_if_its_node_is_up_and_its_registrar_container_runs()
-{
+fn status_command_derives_the_driver_state_on_each_node_from_the_node_and_its_driver_pod() {
     type Change = fn(&mut FakeCluster);
     let cases: [(&str, Change); 17] = [
         ("ready", |_| {}),
@@ -594,7 +593,7 @@ fn status_command_measures_the_provisioning_delay_from_when_the_scheduler_select
 }
 
 #[test]
-fn status_command_measures_the_delay_of_an_expansion_or_modification_from_the_pvc_edit() {
+fn status_command_counts_the_waiting_time_of_a_volume_expansion_from_when_the_pvc_was_edited() {
     /// Raises the requested size of the most recently added PVC, as if a user had edited the PVC at
     /// `time`, and sets the PVC's conditions.
     fn request_expansion(cluster: &mut FakeCluster, time: &str, conditions: Value) {
@@ -790,7 +789,8 @@ fn status_command_reports_a_pod_that_cannot_mount_its_volume() {
 }
 
 #[test]
-fn status_command_exits_with_1_if_a_needed_volume_stays_attached_to_a_node_where_no_pod_uses_it() {
+fn status_command_exits_with_1_if_a_pod_waits_for_a_volume_that_is_needlessly_attached_to_another_node()
+ {
     fn add_pod_on_other_node(cluster: &mut FakeCluster, phase: &str, deleted: Option<&str>) {
         let pod = cluster.add_pod("data", Some("b"));
         pod["metadata"] = json!({"namespace": "shop", "name": "old", "deletionTimestamp": deleted});
@@ -826,7 +826,8 @@ fn status_command_exits_with_1_if_a_needed_volume_stays_attached_to_a_node_where
 }
 
 #[test]
-fn status_command_exits_with_1_if_an_attached_volume_attachment_has_an_attach_error() {
+fn status_command_exits_with_1_if_a_volume_attachment_is_marked_as_attached_but_has_an_attach_error()
+ {
     fn set_attach_error(cluster: &mut FakeCluster, message: &str) {
         let error = json!({"message": message, "time": NOW});
         cluster.last_mut("volumeattachments")["status"]["attachError"] = error;
@@ -848,8 +849,7 @@ fn status_command_exits_with_1_if_an_attached_volume_attachment_has_an_attach_er
 }
 
 #[test]
-fn status_command_exits_with_1_for_an_unschedulable_pod_only_if_the_sole_cause_is_a_missing_driver()
-{
+fn status_command_exits_with_1_if_a_missing_driver_is_the_sole_reason_why_a_pod_is_unschedulable() {
     fn mark_unschedulable(cluster: &mut FakeCluster, message: &str) {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
         cluster.add_pod("data", None)["status"]["conditions"] = json!([condition]);
@@ -1119,7 +1119,7 @@ fn status_command_summarizes_different_failures_on_250_nodes_in_fewer_than_24_li
 }
 
 #[test]
-fn status_command_with_missing_rbac_permissions_shows_the_objects_that_it_can_read() {
+fn status_command_shows_partial_results_if_some_rbac_permissions_are_missing() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add_pvc("new", &[]);
     for (forbidden, code, texts) in [

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[test]
-fn dependencies_between_workspace_crates_name_the_workspace_version() {
+fn dependencies_between_workspace_crates_require_the_workspace_version() {
     let manifest = read_repository_file("Cargo.toml");
     let lines: Vec<_> = manifest.lines().filter(|line| line.contains("path = \"crates/")).collect();
     assert!(!lines.is_empty());

@@ -77,7 +77,7 @@ fn commands_that_call_a_driver_time_out_if_the_server_never_responds() {
 }
 
 #[test]
-fn calling_the_registration_socket_instead_of_the_driver_reports_unimplemented() {
+fn commands_report_grpc_code_unimplemented_if_the_endpoint_is_a_registration_socket() {
     let node = TestNode::new();
     let _driver = node.start_driver();
     let _agent = node.start_agent("");
@@ -94,7 +94,7 @@ fn calling_the_registration_socket_instead_of_the_driver_reports_unimplemented()
 
 #[test]
 #[ignore = "needs root"]
-fn calling_a_driver_socket_of_another_user_gives_a_permission_error_with_the_file_mode_and_uid() {
+fn the_permission_error_for_a_driver_socket_of_another_user_shows_the_file_mode_and_the_uid() {
     let node = TestNode::new();
     fs::set_permissions(node.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     let _driver = node.start_driver();

@@ -388,15 +388,14 @@ mod tests {
     };
 
     #[test]
-    fn explain_predicts_that_all_csi_clients_work_with_a_correct_driver() {
+    fn explain_command_predicts_that_all_csi_clients_work_with_a_correct_driver() {
         for caller in explain(&correct_driver().plugin) {
             assert_eq!(caller.outcome, Works, "{caller:?}");
         }
     }
 
     #[test]
-    fn explain_predicts_whether_a_sidecar_or_other_csi_client_exits_waits_or_fails_with_a_faulty_driver()
-     {
+    fn explain_command_predicts_how_kubelet_and_sidecars_react_to_a_faulty_driver() {
         let cases: &[(_, fn(&mut Observation), _, _)] = &[
             ("node-driver-registrar", delay_plugin_info, Exits, "takes 2.0s"),
             (
@@ -480,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn explain_predicts_that_the_provisioner_exits_if_a_declared_controller_service_is_on_no_socket()
+    fn explain_command_predicts_a_provisioner_exit_if_the_declared_controller_service_is_unimplemented()
      {
         let mut observation = correct_driver();
         fail_calls(&mut observation.plugin.controller, Code::Unimplemented, "");

@@ -93,7 +93,7 @@ fn event_names(events: &[Event]) -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn the_kubelet_registers_a_driver_again_after_a_restart_and_deregisters_it_when_the_registrar_stops()
+async fn the_simulated_kubelet_follows_a_driver_from_registration_through_a_kubelet_restart_to_deregistration()
  {
     let node = Node::start().await.unwrap();
     let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();

@@ -186,7 +186,7 @@ fn verify_manifests_reports_wrong_socket_paths_and_wrong_volume_mounts() {
 }
 
 #[test]
-fn verify_manifests_reports_missing_leader_election_port_conflicts_and_broken_liveness_probes() {
+fn verify_manifests_reports_mistakes_in_leader_election_flags_and_in_health_check_ports() {
     let localhost = Replace("endpoint=:9809", "endpoint=localhost:9809");
     expect_findings(
         None,
@@ -341,8 +341,8 @@ fn verify_manifests_reports_an_obsolete_sidecar_flag_unless_the_image_name_sugge
 }
 
 #[test]
-fn verify_manifests_reports_a_livenessprobe_sidecar_with_both_http_endpoint_and_custom_health_port()
-{
+fn verify_manifests_reports_a_livenessprobe_sidecar_whose_http_endpoint_and_health_port_flags_conflict()
+ {
     let both = Replace("csi/csi.sock]", "csi/csi.sock, '--http-endpoint=:9808', --health-port=1]");
     expect_findings(
         None,
@@ -354,7 +354,7 @@ fn verify_manifests_reports_a_livenessprobe_sidecar_with_both_http_endpoint_and_
 }
 
 #[test]
-fn verify_manifests_reports_attacher_v2_as_outdated_but_accepts_provisioner_v1_with_its_v1_flags() {
+fn verify_manifests_reports_csi_attacher_v2_as_outdated_but_accepts_csi_provisioner_v1() {
     let old_flag = Replace(
         "v6.4.1, args: [--csi-address=$(ADDRESS), --",
         "v1.6.0, args: [--csi-address=$(ADDRESS), --enable-",
@@ -499,7 +499,7 @@ fn verify_manifests_reports_storage_and_snapshot_classes_with_wrong_parameters_o
 }
 
 #[test]
-fn verify_manifests_marks_a_check_as_not_tested_if_the_input_lacks_the_information_for_it() {
+fn verify_manifests_marks_a_check_as_not_tested_if_the_manifests_lack_the_needed_information() {
     let from_config_map =
         Replace("value: /csi/controller.sock", "valueFrom: {configMapKeyRef: {name: a, key: b}}");
     expect_not_tested(&[from_config_map], "CSI-ID-310", "do not show all paths");
@@ -528,7 +528,7 @@ fn verify_manifests_marks_a_check_as_not_tested_if_the_input_lacks_the_informati
 }
 
 #[test]
-fn verify_manifests_reports_a_driver_without_an_attacher_even_if_another_driver_has_one() {
+fn verify_manifests_reports_a_driver_without_an_attacher_even_if_another_driver_has_an_attacher() {
     let other = edited_manifests(&[
         NO_ATTACHER,
         Replace("acme", "other"),

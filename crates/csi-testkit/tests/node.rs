@@ -4,7 +4,7 @@ use csi_identity::Plugin;
 use csi_testkit::Node;
 
 #[tokio::test]
-async fn a_csi_identity_driver_is_registered_again_after_a_kubelet_restart_and_deregistered_when_it_stops()
+async fn a_running_driver_registers_again_after_a_kubelet_restart_and_a_stopped_driver_is_deregistered()
  {
     let node = Node::start().await.unwrap();
     let plugin = Plugin::new("disk.acme.io", "1.0.0").unwrap();
@@ -18,8 +18,7 @@ async fn a_csi_identity_driver_is_registered_again_after_a_kubelet_restart_and_d
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_a_driver_that_never_registers_times_out_with_an_error_that_shows_the_last_kubelet_event()
- {
+async fn the_timeout_error_of_waiting_for_driver_registration_shows_the_last_kubelet_event() {
     let node = Node::start().await.unwrap();
     let error = node.registered("disk.acme.io").await.unwrap_err().to_string();
     assert!(

@@ -153,8 +153,7 @@ async fn a_second_registrar_for_the_same_driver_waits_and_takes_over_when_the_fi
 }
 
 #[tokio::test]
-async fn a_driver_with_failing_or_invalid_responses_is_registered_with_the_kubelet_only_after_it_recovers()
- {
+async fn registration_with_the_kubelet_is_delayed_until_a_faulty_driver_returns_valid_responses() {
     let node = Node::start().await.unwrap();
     let plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[Fault::NoIdentity]).unwrap();
     let mut agent = RunningAgent::start(&node).await;

@@ -8,7 +8,7 @@ use csi_testkit::{FakePlugin, Fault, ObserveOptions, Report, observe, verify};
 use futures_util::future::{join_all, pending};
 
 #[tokio::test]
-async fn verify_reports_only_the_rules_that_each_bug_injected_into_a_fake_driver_violates() {
+async fn verify_command_reports_the_expected_rule_violations_for_each_simulated_driver_bug() {
     let faults = [
         (None, &[][..]),
         (Some(Fault::NoIdentity), &["CSI-ID-001", "CSI-ID-002", "CSI-ID-003"]),
@@ -43,7 +43,7 @@ async fn verify_fake_driver(fault: Option<Fault>) -> Report {
 }
 
 #[tokio::test]
-async fn a_driver_built_with_csi_identity_passes_verify_even_if_recommendations_are_mandatory() {
+async fn a_driver_built_with_the_csi_identity_crate_passes_the_conformance_checks_in_strict_mode() {
     let directory = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().node_id("node-1").unwrap();

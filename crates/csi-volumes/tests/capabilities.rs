@@ -97,7 +97,8 @@ async fn a_plugin_with_two_controller_services_fails_to_start() {
 }
 
 #[tokio::test]
-async fn repeating_create_snapshot_after_failed_attempts_results_in_exactly_one_snapshot() {
+async fn create_snapshot_succeeds_after_failed_attempts_and_returns_the_same_snapshot_when_repeated()
+ {
     let mut server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
     for (code, remaining_count) in [(Code::Internal, 0), (Code::Unavailable, 1)] {

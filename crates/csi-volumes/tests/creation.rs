@@ -247,7 +247,7 @@ async fn delete_volume_succeeds_even_if_the_volume_is_missing_or_damaged() {
 }
 
 #[tokio::test]
-async fn delete_volume_keeps_the_volume_if_the_driver_fails_to_report_whether_it_is_attached() {
+async fn delete_volume_keeps_a_possibly_attached_volume_if_its_lookup_fails() {
     let server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
     server.driver.state().cannot_find = true;

@@ -134,7 +134,7 @@ fn command_line(container: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn switch_command_changes_only_the_image_the_command_and_one_env_variable_of_each_sidecar() {
+fn switch_command_replaces_the_image_of_a_sidecar_but_keeps_settings_such_as_args_and_ports() {
     let input = chart(&[
         format!(
             "{LIVENESS} --http-endpoint=$(IP):9808 | ports: [{{containerPort: 9808}}], env: [{{name: IP, valueFrom: {{}}}}]"
@@ -182,7 +182,8 @@ const MERGED_CONTAINER: &str = "old/tools:1 | name: csi-identity, command: [/csi
     env: [{name: CSI_IDENTITY_REPLACES, value: 'csi-provisioner:v6.4.1 csi-attacher:v4.13.1'}]";
 
 #[test]
-fn switch_command_only_updates_the_image_of_a_container_that_already_runs_several_controllers() {
+fn switch_command_updates_the_image_but_keeps_the_command_of_a_container_with_several_controllers()
+{
     let output = switch(&chart(&[MERGED_CONTAINER]), "");
     let [agent] = output.containers() else { panic!("{}", output.text) };
     assert_eq!(
@@ -195,7 +196,7 @@ fn switch_command_only_updates_the_image_of_a_container_that_already_runs_severa
 }
 
 #[test]
-fn switch_command_replaces_a_sidecar_image_again_after_it_was_reverted_to_the_upstream_image() {
+fn switch_command_replaces_a_sidecar_image_again_if_the_user_has_restored_the_upstream_image() {
     let first = switch(&chart(&["csi-provisioner:v4.0.0"]), "");
     let restored = first.text.replace(IMAGE, "csi-provisioner:v4.0.0");
     let second = switch(&restored, "");
@@ -204,7 +205,7 @@ fn switch_command_replaces_a_sidecar_image_again_after_it_was_reverted_to_the_up
 }
 
 #[test]
-fn switch_command_summary_lists_required_user_actions_before_the_sidecars_that_were_not_replaced() {
+fn the_summary_of_the_switch_command_starts_with_the_actions_that_the_user_must_take() {
     let input =
         chart(&["csi-provisioner:v4.0.0", "csi-attacher:v2.2.0"]).replace(RBAC_MANIFESTS, "");
     let summary = switch(&input, "").summary;
@@ -214,14 +215,14 @@ fn switch_command_summary_lists_required_user_actions_before_the_sidecars_that_w
 }
 
 #[test]
-fn switch_command_hints_that_a_kubernetes_operator_may_create_the_pods_if_it_finds_no_sidecar() {
+fn switch_command_prints_a_hint_about_kubernetes_operators_if_the_manifests_contain_no_sidecar() {
     let output = switch(&chart(&["disk-operator:1.0.0"]), "");
     output
         .assert_summary_contains("If an operator creates the pods, preview them with `kubectl get");
 }
 
 #[test]
-fn switch_command_lists_its_changes_but_warns_not_to_apply_objects_exported_from_a_live_cluster() {
+fn switch_command_warns_against_applying_its_output_if_the_input_was_exported_from_a_cluster() {
     let input = chart(&["csi-provisioner:v4.0.0 | command: [/usr/bin/csi-provisioner]"]);
     let output = switch(&input.replace("{name: acme}", "{name: acme, uid: a}"), "");
     for text in [
@@ -284,7 +285,8 @@ fn switch_command_needs_a_confirmation_flag_to_replace_sidecars_of_drivers_with_
 }
 
 #[test]
-fn switch_command_says_that_replacing_a_resizer_before_v1_13_enables_expansion_failure_recovery() {
+fn switch_command_mentions_the_recover_volume_expansion_failure_feature_for_resizers_older_than_v1_13()
+ {
     for (resizer, is_named) in [("csi-resizer:v1.12.0", true), ("csi-resizer:v1.13.0", false)] {
         let summary = switch(&chart(&[resizer]), "").summary;
         assert_eq!(summary.contains("RecoverVolumeExpansionFailure"), is_named, "{summary}");
@@ -358,7 +360,7 @@ fn switch_command_adds_only_the_rbac_permissions_that_the_manifests_lack() {
 }
 
 #[test]
-fn switch_command_with_config_flag_adds_a_config_map_and_rbac_permissions_for_the_node_pod() {
+fn switch_command_adds_a_config_map_and_rbac_permissions_if_a_config_file_is_given() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let flags = format!("--nodes --namespace=storage --config={}", file.path().display());
     let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";

@@ -190,7 +190,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
         #[test]
-        fn volume_size_flag_parses_sizes_in_mib_exactly_and_never_accepts_less_than_16_mib(mib in 16..1_u64 << 24, other in "\\PC{0,8}") {
+        fn volume_size_flag_converts_mib_to_bytes_and_rejects_sizes_below_16_mib(mib in 16..1_u64 << 24, other in "\\PC{0,8}") {
             prop_assert_eq!(parse_size(&mib.to_string()), Ok(mib << 20));
             prop_assert_eq!(parse_size(&format!("{mib}Mi")), Ok(mib << 20));
             prop_assert!(parse_size(&other).ok().is_none_or(|bytes| bytes >= 16 * MIB));

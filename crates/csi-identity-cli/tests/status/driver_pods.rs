@@ -61,8 +61,7 @@ fn status_command_suggests_kubectl_debug_with_the_sidecar_image_that_already_run
 }
 
 #[test]
-fn status_command_reports_an_image_that_cannot_be_pulled_and_does_not_suggest_it_for_kubectl_debug()
-{
+fn status_command_reports_a_sidecar_image_that_cannot_be_pulled() {
     let cluster = cluster_with_unready_pod(
         &json!({"containerStatuses": [waiting_container("provisioner", "ImagePullBackOff")]}),
     );
@@ -73,7 +72,7 @@ fn status_command_reports_an_image_that_cannot_be_pulled_and_does_not_suggest_it
 }
 
 #[test]
-fn status_command_finds_the_driver_of_a_daemon_set_by_helm_release_or_if_only_one_driver_exists() {
+fn status_command_matches_a_daemon_set_to_its_driver_by_the_helm_release_name() {
     let release = |name| json!({"meta.helm.sh/release-namespace": "storage", "meta.helm.sh/release-name": name});
     for (driver_annotations, has_other_driver, code) in [
         (release("acme"), true, 1),

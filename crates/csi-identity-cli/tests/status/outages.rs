@@ -14,7 +14,8 @@ fn cluster_with_health_report(report: &Value, time: &str) -> FakeCluster {
 }
 
 #[test]
-fn status_command_exits_with_1_for_failing_csi_calls_only_if_their_event_is_recent() {
+fn status_command_exits_with_1_for_a_recent_event_about_failing_csi_calls_but_ignores_an_old_event()
+{
     let outage = json!({"instance": "ctl-0", "method": "CreateVolume", "since": EARLIER, "objects": 3, "last_attempt": NOW, "error": "full"});
     let report = json!({"outages": [outage]});
     let expected = format!(
@@ -36,7 +37,8 @@ fn status_command_prints_controller_warnings_about_unsupported_apis_but_exits_wi
 }
 
 #[test]
-fn status_command_exits_with_1_for_a_paused_provisioner_unless_another_replica_holds_the_lease() {
+fn status_command_exits_with_1_if_the_provisioner_waits_for_its_driver_and_no_other_replica_is_leader()
+ {
     let pause = json!({"instance": "ctl-1", "controllers": ["provisioner"], "since": NOW, "reason": "no array"});
     let mut cluster = cluster_with_health_report(&json!({"pause": pause}), NOW);
     let expected = format!("paused in ctl-1 (provisioner) since {NOW}: no array");
@@ -46,7 +48,7 @@ fn status_command_exits_with_1_for_a_paused_provisioner_unless_another_replica_h
 }
 
 #[test]
-fn status_command_does_not_also_report_a_missing_leader_for_a_paused_provisioner() {
+fn status_command_reports_no_missing_leader_while_the_provisioner_waits_for_its_driver() {
     let pause = json!({"instance": "ctl-0", "controllers": ["provisioner"], "since": NOW, "reason": "no socket"});
     let mut cluster = cluster_with_health_report(&json!({"pause": pause}), NOW);
     cluster.add_lease("disk-acme-io", EARLIER);
@@ -55,7 +57,7 @@ fn status_command_does_not_also_report_a_missing_leader_for_a_paused_provisioner
 }
 
 #[test]
-fn status_command_merges_mount_errors_that_differ_only_in_the_volume_name_into_one_line() {
+fn status_command_merges_the_same_mount_error_of_different_volumes_into_one_line() {
     for (names, causes, expected_lines) in [
         (["a/1", "a/2", "a/3", "a/4"], ["timed out"; 4], 1),
         (["a/1", "a/2", "a/3", "a/4"], ["timed out", "timed out", "denied", "denied"], 2),

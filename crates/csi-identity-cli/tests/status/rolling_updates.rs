@@ -12,7 +12,7 @@ fn terminate_last_pod(cluster: &mut FakeCluster, deadline: &str) {
 }
 
 #[test]
-fn status_command_exits_with_1_only_if_replacing_a_node_plugin_pod_takes_more_than_a_minute() {
+fn status_command_tolerates_the_replacement_of_a_node_plugin_pod_for_one_minute() {
     /// Removes the driver pod of the node named `a`, and adds a Kubernetes Event that says that the
     /// pod was killed at the time `killed`.
     fn remove_old_pod(cluster: &mut FakeCluster, killed: &str) {
@@ -66,7 +66,7 @@ fn status_command_exits_with_1_only_if_replacing_a_node_plugin_pod_takes_more_th
 }
 
 #[test]
-fn status_command_exits_with_0_while_a_new_node_plugin_pod_starts_and_with_1_if_it_fails() {
+fn status_command_exits_with_0_for_a_starting_node_plugin_pod_and_with_1_for_a_failing_pod() {
     const LATER: &str = "2020-01-02T12:00:05Z";
     let prepare = |cluster: &mut FakeCluster| {
         cluster.last_mut("pods")["status"]["containerStatuses"][0]["state"]["running"]["startedAt"] =

@@ -101,8 +101,7 @@ fn status_command_suggests_enabling_a_feature_gate_if_no_controller_processes_a_
 }
 
 #[test]
-fn status_command_exits_with_1_for_a_stuck_restore_unless_its_source_snapshot_is_still_in_progress()
-{
+fn status_command_exits_with_1_for_a_stuck_restore_unless_the_source_snapshot_is_being_created() {
     let prepare = |cluster: &mut FakeCluster| {
         add_snapshot(cluster);
         cluster.last_mut(SNAPSHOTS)["spec"] = json!({});

@@ -61,7 +61,7 @@ fn status_command_ignores_a_leader_lease_outside_the_namespaces_in_which_the_dri
 }
 
 #[test]
-fn status_command_uses_the_oldest_leader_lease_if_the_namespace_of_the_driver_is_unknown() {
+fn status_command_uses_the_oldest_leader_lease_if_the_driver_namespace_cannot_be_determined() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.last_mut("csinodes")["metadata"]["annotations"] = json!({});
     add_tenant_lease(&mut cluster, NOW);

@@ -67,7 +67,7 @@ fn status_command_reports_a_terminating_pvc_that_blocks_a_new_pod() {
 }
 
 #[test]
-fn status_command_exits_with_1_for_a_missing_or_unbound_pvc_only_if_its_driver_is_known() {
+fn status_command_exits_with_1_for_a_missing_or_unbound_pvc_if_the_csi_driver_can_be_determined() {
     fn unbind_pvc(cluster: &mut FakeCluster, class: &str) {
         remove_last(cluster, PVS);
         cluster.last_mut(PVCS)["metadata"]["annotations"] = json!({});

@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn node_publish_waits_for_a_locked_volume_and_returns_aborted_if_the_wait_times_out() {
+    async fn waiting_for_a_volume_lock_returns_aborted_only_after_the_publish_lock_timeout() {
         let locks = Locks::default();
         let hold_lock_for = async |seconds| {
             let _lock = locks

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kubelet_without_registration_retries_ignores_a_rejected_driver_until_its_socket_is_recreated()
+    fn a_kubelet_that_does_not_retry_registrations_ignores_a_rejected_driver_until_the_socket_is_recreated()
      {
         let mut now = Instant::now();
         let mut sockets = SocketTracker::default();

@@ -24,7 +24,7 @@ use crate::observation::{
 };
 
 #[test]
-fn verify_finds_no_rule_violation_in_a_correct_driver() {
+fn verify_command_finds_no_rule_violation_in_a_correct_driver() {
     let mut observation = correct_driver();
     let two_sockets = ["CSI-ID-027", "CSI-ID-036"];
     assert_eq!(
@@ -40,7 +40,7 @@ fn verify_finds_no_rule_violation_in_a_correct_driver() {
 }
 
 #[test]
-fn verify_marks_no_rule_as_passed_if_the_driver_did_not_start() {
+fn verify_command_marks_no_rule_as_passed_if_the_driver_did_not_start() {
     let mut observation = correct_driver();
     observation.plugin = Socket::new(Path::new("/run/csi/csi.sock"));
     observation.plugin.unusable = Some("the plugin did not start".into());
@@ -56,7 +56,7 @@ fn verify_marks_no_rule_as_passed_if_the_driver_did_not_start() {
 }
 
 #[test]
-fn each_verify_rule_has_an_example_of_a_faulty_driver_that_fails_only_that_rule() {
+fn each_conformance_rule_has_an_example_driver_that_violates_this_rule_and_no_other() {
     for (id, add_fault) in FAULTS {
         let mut observation = correct_driver();
         add_fault(&mut observation);
@@ -81,7 +81,7 @@ fn each_verify_rule_has_an_example_of_a_faulty_driver_that_fails_only_that_rule(
 }
 
 #[test]
-fn verify_reports_a_driver_whose_capabilities_change_after_a_restart() {
+fn verify_command_reports_a_driver_whose_capabilities_change_after_a_restart() {
     let mut observation = correct_driver();
     edit_restart(&mut observation, |restart| {
         edit_responses(&mut restart.socket.capabilities, |response| response.capabilities.clear());
@@ -93,7 +93,7 @@ fn verify_reports_a_driver_whose_capabilities_change_after_a_restart() {
 }
 
 #[test]
-fn verify_ignores_controller_errors_on_the_node_socket_and_node_errors_on_the_controller_socket() {
+fn verify_command_ignores_errors_of_the_controller_service_on_the_node_socket_and_vice_versa() {
     let failed = |observation: &Observation| {
         rules_with_problem(observation, |problem| matches!(problem, Problem::Failed(_)))
     };
@@ -112,7 +112,7 @@ fn verify_ignores_controller_errors_on_the_node_socket_and_node_errors_on_the_co
 }
 
 #[test]
-fn verify_names_the_obsolete_volume_condition_capability_in_its_report_if_a_driver_declares_it() {
+fn verify_command_reports_a_driver_that_declares_the_obsolete_volume_condition_capability() {
     let mut observation = correct_driver();
     FAULTS.iter().find(|(id, _)| *id == "CSI-ID-031").unwrap().1(&mut observation);
     assert!(
@@ -123,7 +123,7 @@ fn verify_names_the_obsolete_volume_condition_capability_in_its_report_if_a_driv
 }
 
 #[test]
-fn verify_ignores_the_file_permissions_of_the_socket_directory_if_it_is_an_empty_dir_volume() {
+fn verify_command_ignores_the_permissions_of_a_socket_directory_that_is_an_emptydir_volume() {
     let pod = tempfile::tempdir().unwrap();
     for (name, counts) in [("kubernetes.io~empty-dir/socket", false), ("socket", true)] {
         let directory = pod.path().join(name);
@@ -133,7 +133,7 @@ fn verify_ignores_the_file_permissions_of_the_socket_directory_if_it_is_an_empty
 }
 
 #[test]
-fn verify_reports_show_special_characters_of_the_driver_name_in_escaped_form() {
+fn verify_command_escapes_special_characters_of_the_driver_name_in_its_reports() {
     let mut observation = correct_driver();
     observation.process = None;
     set_name(&mut observation, "\x1b<a&|b>.io");

@@ -35,8 +35,7 @@ fn verify_manifests_reports_an_object_defined_in_two_files_and_checks_only_the_l
 }
 
 #[test]
-fn verify_manifests_returns_an_error_with_the_cause_for_input_such_as_invalid_yaml_or_helm_templates()
- {
+fn verify_manifests_returns_an_explanatory_error_for_unusable_input_such_as_invalid_yaml() {
     let crd = "kind: CustomResourceDefinition\nspec: {}\n---\n";
     for (text, expected) in [
         ("", "got 0 other objects"),

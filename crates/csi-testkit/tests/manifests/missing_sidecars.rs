@@ -44,7 +44,7 @@ fn verify_manifests_skips_the_kubelet_registration_check_if_the_input_has_no_nod
 }
 
 #[test]
-fn verify_manifests_reports_a_missing_provisioner_sidecar_only_if_the_input_has_the_controller_pod()
+fn verify_manifests_reports_a_missing_provisioner_sidecar_if_the_input_contains_the_controller_pod()
 {
     expect_findings(None, &[(&[RemoveLines("csi-provisioner")], "343 StorageClass/fast")]);
     expect_not_tested(&[RemoveKind("Deployment")], "CSI-ID-343", "no controller of disk.acme.io");

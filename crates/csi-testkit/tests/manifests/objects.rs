@@ -16,8 +16,7 @@ const NODE_ROLE_BINDING: Edit = AddObject(
 );
 
 #[test]
-fn a_broken_reference_in_manifests_is_a_warning_but_an_error_if_an_unused_object_looks_like_its_target()
- {
+fn verify_manifests_reports_broken_references_to_service_accounts_and_roles() {
     let good =
         [CONTROLLER_ACCOUNT, NODE_ACCOUNT, POD_USES_NODE_ACCOUNT, NODE_ROLE, NODE_ROLE_BINDING];
     let with = |edit| [&good[..], &[edit]].concat();
@@ -77,7 +76,7 @@ fn verify_manifests_reports_a_reference_to_a_missing_config_map_key_or_environme
 }
 
 #[test]
-fn verify_manifests_only_warns_about_a_missing_config_map_unless_it_exists_in_another_namespace() {
+fn a_missing_config_map_is_a_warning_but_becomes_an_error_if_found_in_the_wrong_namespace() {
     let mounts = Replace(
         "volumes:\n",
         "volumes:\n        - {name: a, configMap: {name: trusted-ca-bundle}}\n",
@@ -102,8 +101,7 @@ fn verify_manifests_only_warns_about_a_missing_config_map_unless_it_exists_in_an
 }
 
 #[test]
-fn a_binding_to_a_missing_role_counts_as_missing_rbac_if_a_cluster_export_or_unbound_role_confirms_it()
- {
+fn verify_manifests_reports_a_role_binding_that_refers_to_a_missing_role() {
     let binds_missing_role = [
         Edit::RemoveLines("[pods]"),
         AddObject(
@@ -138,7 +136,7 @@ fn verify_manifests_fails_if_objects_exported_from_a_cluster_lack_the_service_ac
 }
 
 #[test]
-fn verify_manifests_reports_duplicate_objects_and_unindented_secret_keys_but_accepts_typed_lists() {
+fn verify_manifests_reports_an_object_that_is_defined_twice_or_has_wrongly_indented_keys() {
     let patch = AddObject(
         "{kind: Deployment, metadata: {name: controller, namespace: acme}, spec: {replicas: 3}}",
     );

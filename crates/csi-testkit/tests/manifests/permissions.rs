@@ -145,7 +145,7 @@ fn verify_manifests_requires_the_additional_rbac_permissions_that_old_sidecar_ve
 }
 
 #[test]
-fn verify_manifests_only_warns_about_a_missing_rbac_permission_if_it_is_for_an_unused_feature() {
+fn a_missing_rbac_permission_is_a_warning_instead_of_an_error_if_needed_for_an_unused_feature() {
     let no_secrets = RemoveLines("[secrets]");
     let unused_attacher =
         [RemoveLines("[volumeattachments/status]"), Replace("Required: true", "Required: false")];
@@ -162,7 +162,7 @@ fn verify_manifests_only_warns_about_a_missing_rbac_permission_if_it_is_for_an_u
 }
 
 #[test]
-fn verify_manifests_skips_the_rbac_check_if_the_only_role_binding_grants_an_openshift_scc() {
+fn verify_manifests_skips_the_rbac_check_if_the_manifests_grant_nothing_but_an_openshift_scc() {
     let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(RemoveKind);
     let binding = AddObject(
         "{kind: ClusterRoleBinding, metadata: {name: admit}, roleRef: {kind: ClusterRole, name: privileged}, subjects: [{kind: ServiceAccount, name: controller, namespace: acme}]}",
@@ -179,8 +179,7 @@ fn verify_manifests_skips_the_rbac_check_if_the_only_role_binding_grants_an_open
 }
 
 #[test]
-fn verify_manifests_requires_rbac_to_read_the_pod_or_replica_set_that_owns_csi_storage_capacities()
-{
+fn verify_manifests_requires_rbac_permission_to_read_the_owner_of_csi_storage_capacity_objects() {
     let capacity = [
         &WITH_CAPACITY[..],
         &[
@@ -212,7 +211,8 @@ fn verify_manifests_requires_rbac_to_read_the_pod_or_replica_set_that_owns_csi_s
 }
 
 #[test]
-fn verify_manifests_follows_rbac_grants_through_groups_users_wildcards_and_aggregated_roles() {
+fn verify_manifests_recognizes_rbac_permissions_that_are_granted_indirectly_such_as_through_a_group()
+ {
     let unbound = "300 Deployment/controller";
     let aggregate = AddObject(
         "{kind: ClusterRole, metadata: {name: all}, aggregationRule: {clusterRoleSelectors: [{matchLabels: {part: csi}}]}}",
@@ -303,7 +303,7 @@ fn verify_manifests_reports_missing_rbac_even_if_the_sidecar_image_has_an_unusua
 }
 
 #[test]
-fn verify_manifests_skips_the_rbac_check_if_it_cannot_tell_which_permissions_are_needed_or_granted()
+fn verify_manifests_skips_the_rbac_check_if_the_needed_or_granted_permissions_cannot_be_determined()
 {
     let no_rbac = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"].map(RemoveKind);
     for (edits, reason) in [
@@ -369,7 +369,8 @@ fn verify_manifests_requires_different_rbac_if_csi_identity_replaces_the_upstrea
 }
 
 #[test]
-fn a_driver_that_runs_the_sidecar_logic_in_process_needs_rbac_for_leases_except_in_a_daemon_set() {
+fn a_driver_with_built_in_sidecar_controllers_needs_rbac_for_leases_unless_deployed_as_a_daemon_set()
+ {
     let built_in = [
         RemoveLines("-election"),
         RemoveLines("[leases]"),
@@ -383,7 +384,7 @@ fn a_driver_that_runs_the_sidecar_logic_in_process_needs_rbac_for_leases_except_
 }
 
 #[test]
-fn a_node_plugin_that_runs_the_snapshotter_in_its_own_process_needs_rbac_for_persistent_volumes() {
+fn a_node_plugin_with_a_built_in_snapshotter_needs_rbac_permissions_for_persistent_volumes() {
     let on_node = [
         RemoveKind("Deployment"),
         RemoveKind("StorageClass"),
@@ -399,7 +400,7 @@ fn a_node_plugin_that_runs_the_snapshotter_in_its_own_process_needs_rbac_for_per
 }
 
 #[test]
-fn the_message_about_missing_rbac_permissions_names_the_verbs_the_resource_and_the_containers() {
+fn the_message_about_missing_rbac_permissions_says_which_containers_need_which_permissions() {
     let report = check_text(&edited_manifests(&[RemoveLines("[leases]")]), None);
     let message = "Deployment/controller/leases: the service account controller lacks get, update, create on \
         leases.coordination.k8s.io in acme (for provisioner, attacher, resizer, snapshotter)";

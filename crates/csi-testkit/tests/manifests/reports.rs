@@ -32,7 +32,7 @@ fn all_formats(text: &str) -> [String; 5] {
 }
 
 #[test]
-fn every_report_format_shows_the_message_location_fix_and_skip_flag_value_of_a_manifest_mistake() {
+fn every_report_format_shows_where_a_manifest_mistake_is_and_how_to_fix_the_mistake() {
     let text = edited_manifests(&[
         RemoveLines("[pods]"),
         RemoveLines("[leases]"),

@@ -44,7 +44,7 @@ async fn observe_driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
 }
 
 #[tokio::test]
-async fn verify_manifests_reports_a_driver_capability_whose_sidecar_rbac_or_setting_is_missing() {
+async fn verify_manifests_reports_manifests_that_lack_what_a_capability_of_the_driver_requires() {
     let unused_secret = [
         Replace("provisioner-secret", "controller-expand-secret"),
         RemoveLines("[secrets]"),

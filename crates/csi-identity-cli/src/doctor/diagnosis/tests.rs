@@ -68,7 +68,7 @@ fn responses_mut(observations: &mut NodeObservations) -> &mut DriverResponses {
 }
 
 #[test]
-fn doctor_command_reports_each_defect_of_a_node_as_exactly_one_problem_with_the_right_cause() {
+fn doctor_command_reports_a_single_problem_with_the_right_cause_for_each_node_defect() {
     type Change = fn(&mut NodeObservations);
     let cases: &[(Change, Cause, &str)] = &[
         (
@@ -325,7 +325,7 @@ fn healthy_node_in_cluster() -> NodeObservations {
 }
 
 #[test]
-fn doctor_command_reports_driver_problems_that_are_visible_only_in_api_server_objects() {
+fn doctor_command_finds_driver_problems_by_reading_objects_from_the_api_server() {
     type Change = fn(&mut NodeObservations, &mut ClusterState);
     let pod = |waiting_reason: Option<&str>| MissingPod {
         daemon_set: "kube-system/other".into(),
@@ -371,7 +371,7 @@ fn doctor_command_reports_driver_problems_that_are_visible_only_in_api_server_ob
 }
 
 #[test]
-fn doctor_command_reports_missing_mount_propagation_only_if_the_driver_does_not_run() {
+fn doctor_command_reports_missing_mount_propagation_unless_the_driver_is_running() {
     let causes = |observations: &NodeObservations| {
         Vec::from_iter(
             diagnose(observations, Some(DRIVER_NAME)).iter().map(|finding| finding.cause),
@@ -395,7 +395,7 @@ fn doctor_command_reports_missing_mount_propagation_only_if_the_driver_does_not_
 }
 
 #[test]
-fn doctor_command_reports_a_missing_driver_if_pods_on_the_node_use_its_volumes() {
+fn doctor_command_reports_a_missing_driver_if_pods_on_the_node_use_volumes_of_that_driver() {
     let mut observations = healthy_node();
     observations.drivers_in_use.insert("efs.csi.aws.com".into());
     let findings = diagnose(&observations, None);
@@ -404,8 +404,7 @@ fn doctor_command_reports_a_missing_driver_if_pods_on_the_node_use_its_volumes()
 }
 
 #[test]
-fn doctor_command_reports_a_topology_label_that_the_kubelet_may_not_set_if_it_blocks_registration()
-{
+fn doctor_command_reports_a_registration_that_is_blocked_by_a_forbidden_topology_label() {
     let key = "topology.kubernetes.io/protocol.iscsi";
     let value = "csi.huawei.com";
     let fix =

@@ -32,7 +32,7 @@ fn switch_command_keeps_an_upstream_snapshotter_that_uses_group_snapshot_api_v1a
 }
 
 #[test]
-fn switch_command_replaces_a_sidecar_that_calls_a_beta_api_only_if_the_cluster_serves_it_as_v1() {
+fn switch_command_keeps_a_sidecar_that_uses_a_beta_api_unless_the_cluster_has_v1_of_that_api() {
     let gate = "--feature-gates=VolumeAttributesClass=true";
     let beta_class = "---\n{apiVersion: storage.k8s.io/v1beta1, kind: VolumeAttributesClass, metadata: {name: a}}";
     for (input, resource, first_version, earlier_version) in [
@@ -79,7 +79,8 @@ fn switch_command_keeps_an_upstream_provisioner_that_restores_from_v1beta1_volum
 }
 
 #[test]
-fn switch_command_asks_for_the_upstream_sidecar_version_if_the_image_tag_does_not_reveal_it() {
+fn switch_command_asks_for_the_upstream_sidecar_version_if_the_image_tag_is_not_an_upstream_version()
+ {
     for image in
         ["csi-provisioner:24.10.1", "csi-provisioner:0.99.0", "acme-csi-provisioner:v4.5.0"]
     {
@@ -89,8 +90,7 @@ fn switch_command_asks_for_the_upstream_sidecar_version_if_the_image_tag_does_no
 }
 
 #[test]
-fn switch_command_keeps_upstream_controllers_if_the_driver_is_unknown_or_may_have_in_tree_volumes()
-{
+fn switch_command_keeps_the_upstream_sidecars_if_in_tree_volumes_cannot_be_ruled_out() {
     let input = chart(&[PROVISIONER, "release@sha256:12"]);
     assert_switched(&input, "");
     for (input, reason) in [
@@ -133,7 +133,8 @@ fn switch_command_keeps_upstream_sidecars_in_pods_for_an_unsupported_os_or_cpu_a
 }
 
 #[test]
-fn switch_command_keeps_upstream_controllers_that_may_run_on_unsupported_ppc64le_nodes() {
+fn switch_command_keeps_upstream_controllers_that_could_be_scheduled_on_unsupported_ppc64le_nodes()
+{
     let node_pods = "\n---\nkind: DaemonSet\nmetadata: {name: node}\nspec: {template: {spec: {\
         nodeSelector: {kubernetes.io/arch: ppc64le}, \
         containers: [{name: registrar, image: 'csi-node-driver-registrar:v2.17.0'}]}}}\n";
@@ -145,7 +146,7 @@ fn switch_command_keeps_upstream_controllers_that_may_run_on_unsupported_ppc64le
 }
 
 #[test]
-fn switch_command_keeps_an_upstream_resizer_if_a_config_map_may_make_it_use_a_beta_api() {
+fn switch_command_keeps_an_upstream_resizer_whose_use_of_a_beta_api_depends_on_a_config_map() {
     let variable = "{name: ENABLE_VAC_FALLBACK, valueFrom: {configMapKeyRef: {name: a, key: b}}}";
     let input = chart(&[format!("csi-resizer:v2.0.0 | env: [{variable}]")]);
     assert_not_switched(&input, "", "VolumeAttributesClasses");

@@ -19,7 +19,7 @@ fn metrics_port(container: &Value) -> u64 {
 }
 
 #[test]
-fn switch_command_without_metrics_port_flag_names_the_controllers_that_export_no_metrics() {
+fn switch_command_lists_the_controllers_that_export_no_metrics_if_no_metrics_port_is_given() {
     let output =
         switch(&chart(&[PROVISIONER, &format!("{ATTACHER} --http-endpoint=:8080"), LIVENESS]), "");
     output.assert_summary_contains("no metrics port in c0, so");

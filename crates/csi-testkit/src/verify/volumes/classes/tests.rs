@@ -82,7 +82,7 @@ fn string_map<const N: usize>(entries: [(&str, &str); N]) -> StringMap {
 }
 
 #[test]
-fn verify_volumes_reads_parameters_filesystem_type_and_mount_options_from_a_storage_class() {
+fn verify_command_reads_the_settings_for_its_test_volumes_from_a_storage_class() {
     let with_crlf = format!("\u{feff}{}", DRIVER_OBJECTS.replace('\n', "\r\n"));
     for text in [
         DRIVER_OBJECTS.to_owned(),
@@ -98,7 +98,7 @@ fn verify_volumes_reads_parameters_filesystem_type_and_mount_options_from_a_stor
 }
 
 #[test]
-fn verify_volumes_picks_the_secret_for_each_rpc_from_the_storage_class_or_the_secrets_file() {
+fn verify_command_picks_the_secret_for_each_rpc_from_the_storage_class_or_the_secrets_file() {
     let by_pvc = storage_class_yaml(
         "a",
         "~provisioner-secret-name: admin, ~node-stage-secret-name: '${pvc.name}'",
@@ -141,7 +141,7 @@ fn verify_volumes_picks_the_secret_for_each_rpc_from_the_storage_class_or_the_se
 }
 
 #[test]
-fn volume_parameters_from_a_key_value_file_are_read_exactly_as_written() {
+fn volume_parameters_in_a_yaml_file_are_read_as_strings_even_if_they_look_like_numbers() {
     let text = "---\nkind: Managed\nmode: 0640\nversion: 1.10\nthin: yes\nempty:\ncsi.storage.k8s.io/pvc/name: a\n";
     let settings = read_settings(text, "").unwrap();
     let expected = [
@@ -157,7 +157,7 @@ fn volume_parameters_from_a_key_value_file_are_read_exactly_as_written() {
 }
 
 #[test]
-fn choosing_a_storage_class_by_name_uses_its_parameters_and_fails_for_an_unknown_name() {
+fn choosing_a_storage_class_by_name_returns_its_parameters_or_an_error_if_the_class_is_missing() {
     let mut classes = Classes::default();
     classes
         .read(&(storage_class_yaml("a", "tier: a") + &storage_class_yaml("b", "tier: b")))
@@ -170,7 +170,8 @@ fn choosing_a_storage_class_by_name_uses_its_parameters_and_fails_for_an_unknown
 }
 
 #[test]
-fn verify_volumes_tells_the_user_that_it_ignores_a_secret_that_no_storage_class_refers_to() {
+fn verify_command_tells_the_user_that_a_secret_is_ignored_if_no_storage_class_refers_to_the_secret()
+{
     let remarks =
         read_settings(&(storage_class_yaml("a", "") + &secret_yaml("webhook", "k3y")), "")
             .unwrap()
@@ -192,7 +193,8 @@ fn redaction_hides_passwords_even_if_encoded_but_keeps_harmless_values_such_as_a
 }
 
 #[test]
-fn invalid_or_ambiguous_storage_class_and_secret_files_are_rejected_with_the_reason() {
+fn reading_an_invalid_storage_class_file_or_secrets_file_fails_with_an_error_that_names_the_mistake()
+ {
     let two_names =
         storage_class_yaml("a", "~provisioner-secret-name: admin, ~node-stage-secret-name: user");
     let by_pvc = storage_class_yaml("a", "~secret-name: '${pvc.name}'");

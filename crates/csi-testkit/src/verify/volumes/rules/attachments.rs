@@ -130,7 +130,7 @@ fn invent_other_node_id(id: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn inventing_another_node_id_changes_the_last_letter_or_digit_in_each_field_of_the_real_id() {
+    fn a_fake_id_for_a_second_node_is_made_by_changing_a_few_characters_of_the_real_node_id() {
         for (id, similar) in
             [("node-1", "node-9"), ("4F1C22BA", "4F1C22BB"), ("host9;iqn:a.", "host8;iqn:b.")]
         {
