@@ -132,6 +132,7 @@ async fn set_up_staging_path(
 
     let state = StagingState::read(&source, staging_path, options.is_read_only(), timeout)?;
     if let StagingState::Unusable(reason) = &state {
+        let reason = reason.message();
         unmount_and_wait_for_disk(staging_path, disk, timeout).map_err(|error| {
             Status::unavailable(format!("cannot stage {id} again: {reason}; {}", error.message()))
         })?;
@@ -268,7 +269,7 @@ fn verify_staged_mount(
     let stat = match StagingState::read(source, staging_path, options.is_read_only(), timeout)? {
         StagingState::Working(stat) => stat,
         StagingState::NotMounted => return Err(not_mounted_error()),
-        StagingState::Unusable(reason) => return Err(stage_error(&reason)),
+        StagingState::Unusable(reason) => return Err(stage_error(reason.message())),
     };
     if stat.is_read_only() && !options.is_read_only() {
         let reason = format!("{id} can only be mounted read-only; add ro to its mountOptions");

@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::disk::superblock::Superblock;
 use crate::error::At;
 use crate::kernel::device::BlockDevice;
-use crate::kernel::inspect::{self, TURNED_READ_ONLY};
+use crate::kernel::inspect;
 use crate::kernel::mount_point::{MountPoint, PathStat};
 use crate::source::SourceKind;
 
@@ -31,8 +31,25 @@ pub(crate) enum StagingState {
     NotMounted,
     /// The expected volume is mounted, and its filesystem works.
     Working(PathStat),
-    /// The mount is broken or is not the expected volume, so no pod may use it. Holds the reason.
-    Unusable(String),
+    /// The mount is broken or is not the expected volume, so no pod may use it.
+    Unusable(UnusableReason),
+}
+
+/// The reason why no pod may use the mount at a staging path.
+pub(crate) enum UnusableReason {
+    /// The filesystem has become read-only after an error.
+    TurnedReadOnly,
+    /// The mount does not work, or is not the expected volume. Holds the message for the user.
+    Other(String),
+}
+
+impl UnusableReason {
+    pub(crate) fn message(&self) -> &str {
+        match self {
+            Self::TurnedReadOnly => "the filesystem has turned read-only",
+            Self::Other(message) => message,
+        }
+    }
 }
 
 impl StagingState {
@@ -48,7 +65,7 @@ impl StagingState {
         let Some(mount_point) = MountPoint::at(staging_path)? else { return Ok(Self::NotMounted) };
         let stat = match inspect::stat_mount(&mount_point, timeout) {
             Ok(Ok(stat)) => stat,
-            Ok(Err(reason)) => return Ok(Self::Unusable(reason)),
+            Ok(Err(reason)) => return Ok(Self::Unusable(UnusableReason::Other(reason))),
             Err(error) => {
                 if let SourceKind::Disk(device) = source
                     && mount_point.table_entry()?.device != device.number
@@ -83,7 +100,7 @@ impl StagingState {
             !is_frozen && inspect::refuses_writes(&mount_point, &stat, timeout)?
         };
         if has_turned_read_only {
-            return Ok(Self::Unusable(TURNED_READ_ONLY.into()));
+            return Ok(Self::Unusable(UnusableReason::TurnedReadOnly));
         }
         Ok(Self::Working(stat))
     }
@@ -91,7 +108,8 @@ impl StagingState {
     /// Returns the `Unusable` state for a mount that is not the expected volume.
     fn unrelated_mount(mount_point: &MountPoint) -> Result<Self, Status> {
         let fs_type = mount_point.table_entry()?.fs_type;
-        Ok(Self::Unusable(format!("another {fs_type} is mounted at the staging path")))
+        let message = format!("another {fs_type} is mounted at the staging path");
+        Ok(Self::Unusable(UnusableReason::Other(message)))
     }
 }
 

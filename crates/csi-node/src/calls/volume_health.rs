@@ -13,11 +13,11 @@ use csi_identity::proto::csi::v1::{NodeGetVolumeHealthRequest, VolumeHealthError
 use rustix::fs::statvfs;
 use tonic::{Code, Status};
 
-use super::staging_state::StagingState;
+use super::staging_state::{StagingState, UnusableReason};
 use crate::disk::superblock::Superblock;
 use crate::error::At;
 use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
-use crate::kernel::inspect::{TURNED_READ_ONLY, call_on_disk, call_on_mount, stat_mount};
+use crate::kernel::inspect::{call_on_disk, call_on_mount, stat_mount};
 use crate::kernel::mount_point::MountPoint;
 use crate::source::SourceKind;
 use crate::storage::Storage;
@@ -27,9 +27,6 @@ use crate::storage::Storage;
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum length of a health message. The API server rejects a pod status with a longer one.
 const MAX_MESSAGE_BYTES: usize = 1024;
-
-/// The start of the health message for a filesystem that is smaller than its disk.
-const FILESYSTEM_TOO_SMALL: &str = "the filesystem has not grown to the size of its disk";
 
 /// Handles NodeGetVolumeHealth: returns the problems of a volume's storage, mounts and disk.
 ///
@@ -52,7 +49,7 @@ pub(crate) async fn volume_health(
     let mounts_before = VolumeMounts::find(request).ok();
     let problem_entry = match find_problem(storage, request, timeout.min(MAX_CHECK_TIMEOUT)).await {
         Ok(None) => return entries,
-        Ok(Some(problem)) => entry_for_problem(&problem),
+        Ok(Some(entry)) => entry,
         Err(error) => entry_for_failed_check(&error),
     };
     // This call holds no lock, so a pod may have terminated during the check. The problem is
@@ -81,18 +78,18 @@ impl VolumeMounts {
     }
 }
 
-/// Checks the mounts and the disk of a volume, and describes the first problem.
+/// Checks the mounts and the disk of a volume, and returns the health entry for the first problem.
 ///
 /// A volume that is not mounted yet is healthy.
 async fn find_problem(
     storage: &dyn Storage,
     request: &NodeGetVolumeHealthRequest,
     timeout: Duration,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<VolumeHealthEntry>, Status> {
     let VolumeMounts { published, staged } = VolumeMounts::find(request)?;
     for mount_point in published.iter().chain(&staged) {
         if let Err(reason) = stat_mount(mount_point, timeout)? {
-            return Ok(Some(reason));
+            return Ok(Some(entry_for_unusable_mount(&reason)));
         }
     }
     // `find` comes after the mounts, because it has no timeout and may access storage that hangs.
@@ -102,10 +99,10 @@ async fn find_problem(
     let problem_if_detached =
         is_mounted.then_some("the volume is mounted, but no longer attached to this node");
     let source = match source.map(|source| source.kind) {
-        None => return Ok(problem_if_detached.map(String::from)),
+        None => return Ok(problem_if_detached.map(entry_for_unusable_mount)),
         Some(SourceKind::Disk(disk)) => match disk.open_if_present()? {
             Some(device) => SourceKind::Disk(device),
-            None => return Ok(problem_if_detached.map(String::from)),
+            None => return Ok(problem_if_detached.map(entry_for_unusable_mount)),
         },
         Some(directory_or_share) => {
             if !is_mounted {
@@ -122,9 +119,13 @@ async fn find_problem(
     };
     let expects_read_only = false;
     match (StagingState::read(&source, &staged.path, expects_read_only, timeout)?, &source) {
-        (StagingState::Unusable(reason), _) => Ok(Some(reason)),
+        (StagingState::Unusable(reason @ UnusableReason::TurnedReadOnly), _) => {
+            Ok(Some(health_entry(Degraded, "TurnedReadOnly", reason.message())))
+        }
+        (StagingState::Unusable(reason), _) => Ok(Some(entry_for_unusable_mount(reason.message()))),
         (StagingState::Working(stat), SourceKind::Disk(device)) if !stat.is_read_only() => {
-            describe_missing_growth(device, &staged, timeout)
+            let message = describe_missing_growth(device, &staged, timeout)?;
+            Ok(message.map(|message| health_entry(Degraded, "FileSystemTooSmall", &message)))
         }
         _ => Ok(None),
     }
@@ -157,18 +158,15 @@ fn describe_missing_growth(
     }
     let advice = "if this persists, the driver's log has the reason";
     let fs_size = superblock.size;
-    Ok(Some(format!("{FILESYSTEM_TOO_SMALL}: expected {disk_size} bytes, got {fs_size}; {advice}")))
+    Ok(Some(format!(
+        "the filesystem has not grown to the size of its disk: expected {disk_size} bytes, got \
+         {fs_size}; {advice}"
+    )))
 }
 
-/// Converts a problem that [`find_problem`] has described to an entry of the health response.
-fn entry_for_problem(problem: &str) -> VolumeHealthEntry {
-    if problem == TURNED_READ_ONLY {
-        health_entry(Degraded, "TurnedReadOnly", problem)
-    } else if problem.starts_with(FILESYSTEM_TOO_SMALL) {
-        health_entry(Degraded, "FileSystemTooSmall", problem)
-    } else {
-        health_entry(Inaccessible, "MountUnusable", problem)
-    }
+/// Returns the entry of the health response for a mount that no pod can use.
+fn entry_for_unusable_mount(message: &str) -> VolumeHealthEntry {
+    health_entry(Inaccessible, "MountUnusable", message)
 }
 
 /// Converts the error of a failed health check to an entry of the health response.

@@ -39,9 +39,6 @@ const EXT4_MAGIC: u32 = 0xef53;
 /// filesystem without changing it.
 const PROBE_XATTR: &str = "user.csi-node";
 
-/// The message for a filesystem that has become read-only after an error.
-pub(crate) const TURNED_READ_ONLY: &str = "the filesystem has turned read-only";
-
 /// Returns the device, inode and flags of a mount, and checks that its filesystem is alive.
 ///
 /// The inner error is the reason why the filesystem is dead, so that no pod may use it. The outer
