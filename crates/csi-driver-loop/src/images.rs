@@ -276,8 +276,8 @@ impl ImageDir {
     /// Finishes or undoes the operations that a crash has interrupted, and logs each unexpected
     /// file.
     ///
-    /// This function also makes the images private, because earlier versions left them readable for
-    /// all users of the node.
+    /// This function also makes the directory private, because earlier versions left it readable
+    /// for all users of the node.
     pub(crate) fn recover(&self) -> Result<(), Status> {
         make_private(&self.dir);
         self.clean_up_temporary_files()?;
@@ -286,10 +286,7 @@ impl ImageDir {
         _ = self.dir.handle().sync_all();
         for file in self.file_names()? {
             let problem = match file.rsplit_once('.') {
-                Some((name, "img")) if is_present(&self.file_path(name, "json")) => {
-                    make_private(&self.image_path(name));
-                    None
-                }
+                Some((name, "img")) if is_present(&self.file_path(name, "json")) => None,
                 Some((name, "img" | "json")) => self.get(name).err(),
                 _ => Some(Status::internal(format!("{}: unknown file", self.dir.join(&file)))),
             };
@@ -298,6 +295,11 @@ impl ImageDir {
             }
         }
         Ok(())
+    }
+
+    /// Removes the permissions of the group and of other users from an image file.
+    pub(crate) fn make_image_private(&self, name: &str) {
+        make_private(&self.image_path(name));
     }
 
     /// Removes the temporary files that interrupted calls have left in the directory, or finishes

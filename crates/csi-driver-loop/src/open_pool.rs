@@ -59,7 +59,7 @@ use tonic::Status;
 
 use self::commit::DiskIdentity;
 use self::freeze::Freezer;
-use self::index::{AttachState, ImageIndex};
+use self::index::{AttachState, ImageIndex, LastWriter};
 use self::spare_space::SpareFileState;
 use self::thick::ThickVolumes;
 use crate::disk_check::generation::DISK_ID_FILE;
@@ -199,6 +199,7 @@ impl OpenPool {
         }
         pool.index.update()?;
         pool.index.assume_own_writes(observed.disk_record());
+        pool.make_images_private();
         pool.recover_devices(observed, has_legacy_freeze)?;
         pool.adopt_disk(observed)?;
         ledgers.clear_closed_pool_need(&pool.name);
@@ -282,6 +283,21 @@ impl OpenPool {
     pub(crate) fn forget_image(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
         self.index.remove(kind, name);
         self.commit()
+    }
+
+    /// Makes the image files private, because earlier versions left them readable for all users.
+    ///
+    /// An image that another process has written is skipped, because `external_restore` would take
+    /// the change of its mode for the end of a restore. Its directory is private in any case.
+    fn make_images_private(&self) {
+        let images = self.index.map_images(|kind, entry, _| {
+            entry.metadata.is_some().then(|| (kind, entry.name.clone()))
+        });
+        for (kind, name) in images.into_iter().flatten() {
+            if self.index.last_writer(kind, &name) == LastWriter::DriverOrPod {
+                self.images(kind).make_image_private(&name);
+            }
+        }
     }
 }
 
