@@ -40,7 +40,7 @@ const MAX_QUEUED_WARNINGS: usize = 10_000;
 const WARNING_RETRIES: u32 = 12;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The HTTP status codes after which the write of a warning Event is retried. An overloaded API
-/// server returns them, and so does a gateway that has lost its API server. 504 is not retried,
+/// server, or a gateway that cannot reach its API server, returns these codes. 504 is not retried,
 /// because a slow webhook also causes that code.
 const OUTAGE_CODES: [u16; 3] = [429, 502, 503];
 

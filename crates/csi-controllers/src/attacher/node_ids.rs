@@ -17,8 +17,7 @@ use crate::runtime::context::ControllerContext;
 /// How long the attacher caches a node's CSI node ID.
 ///
 /// When a node is drained, all its volumes are detached at once, and those detaches can share one
-/// read of the CSINode. The time is so short that the cache is no more outdated than a watch
-/// usually is.
+/// read of the CSINode. The time is about as short as the usual delay of a watch.
 const NODE_ID_MAX_AGE: Duration = Duration::from_millis(500);
 
 /// A very short-lived cache of the CSI node ID of each node, by node name. The attacher uses this

@@ -298,8 +298,8 @@ impl PvcReconciler {
         }));
     }
 
-    /// Returns the PVC with the given ID if this process has to create a volume for it. Returns
-    /// None otherwise, for example if its PV already exists.
+    /// Returns the PVC with the given ID if this process has to create a volume for it.
+    /// Returns `None` if no volume is needed, for example because the PVC's PV already exists.
     ///
     /// The PVC comes from `cached_pvc`, or else from the API server.
     async fn pvc_to_provision(

@@ -195,7 +195,7 @@ impl UnfinishedVolumes {
     /// Handles the loss of leadership. This replica no longer watches PVCs, so the state of each
     /// pending PVC with a saved CreateVolume request becomes `Unknown`.
     ///
-    /// Also logs a warning that the volume of each saved request might leak, unless the request's
+    /// The function warns that the volume of each saved request might leak, unless the request's
     /// PVC is known to be deleted.
     pub(super) fn on_handover(&self) {
         for volume in self.volumes.lock().values_mut() {

@@ -309,7 +309,7 @@ impl<'a> PvScan<'a> {
 
 impl AttachmentScan {
     /// Lists the VolumeAttachments, and collects their unfinished operations for the status report.
-    /// Also remembers the nodes to which each PV is attached.
+    /// The result includes the nodes to which each PV is attached.
     async fn read(
         reader: &ClusterReader,
         pod_by_pvc: &ByPvc<'_, &ConsumerPod>,

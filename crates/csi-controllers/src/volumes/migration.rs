@@ -69,7 +69,7 @@ impl InTreePlugin {
 
     /// Checks that the PVs and StorageClasses of this in-tree plugin can be translated to CSI.
     ///
-    /// Only AWS EBS, GCE Persistent Disk and Azure Disk are supported.
+    /// The supported plugins are AWS EBS, GCE Persistent Disk and Azure Disk.
     pub(crate) fn check_supported(self) -> Result<(), String> {
         match self {
             Self::AwsEbs | Self::GcePd | Self::AzureDisk => Ok(()),

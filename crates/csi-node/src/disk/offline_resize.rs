@@ -44,7 +44,7 @@ const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
 
 /// Returns whether an error of `resize2fs` says that the online resize was refused before it began.
 ///
-/// Only then can an offline resize help. After an I/O error, an offline resize would fail too.
+/// An offline resize can help after such a refusal. After an I/O error, it would fail too.
 pub(crate) fn is_online_resize_refused(error: &str) -> bool {
     error.contains("Permission denied to resize")
         || error.contains("does not support online resizing")

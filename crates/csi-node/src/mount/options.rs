@@ -171,8 +171,8 @@ impl MountOption {
 
     /// Returns the quoted name of the option for an error message, without any secret.
     ///
-    /// Only the first word is shown, because a typo such as `password:abc` puts the value into the
-    /// name.
+    /// The result has only the name's first word, because a typo such as `password:abc` puts the
+    /// value into the name.
     pub(crate) fn label(&self) -> String {
         if self.is_secret {
             return "after a password".into();

@@ -183,7 +183,7 @@ impl HttpTransport {
         uri: &Uri,
         response: &mut Response<LimitedBody>,
     ) -> Result<(), ConnectError> {
-        // An informational response is no error. For example, a user of `connect` can request an
+        // An informational response is not an error. For example, a user of `connect` can request an
         // upgrade to a WebSocket.
         if response.status().is_informational() {
             return Ok(());

@@ -22,7 +22,7 @@ pub(super) fn storage_class_to_csi(class: &mut StorageClass) -> Result<(), Strin
 }
 
 /// Removes `gcePersistentDisk` from a PV's spec, and returns the equivalent value for `spec.csi`.
-/// Also changes the PV's node affinity and access modes to the form that the CSI driver expects.
+/// The PV's node affinity and access modes get the form that the CSI driver expects.
 pub(super) fn take_as_csi_source(
     metadata: &ObjectMeta,
     spec: &mut PersistentVolumeSpec,
