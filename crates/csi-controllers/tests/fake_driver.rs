@@ -124,7 +124,7 @@ impl FakeDriver {
         self.lock().errors.clear();
     }
 
-    /// Makes the calls that create, attach or expand a volume, or create a group snapshot, hang
+    /// Makes the calls that create, attach or expand a volume, or create any snapshot, hang
     /// until [`Self::unblock_calls`] is called.
     pub(crate) fn block_calls(&self) {
         self.are_calls_allowed.send_replace(false);
@@ -337,8 +337,9 @@ impl Controller for FakeDriver {
     ) -> Result<Response<CreateSnapshotResponse>, Status> {
         let name = request.into_inner().name;
         self.add_snapshot(&name);
+        self.lock().calls.push("CreateSnapshot");
+        self.are_calls_allowed.subscribe().wait_for(|is_allowed| *is_allowed).await.unwrap();
         let mut state = self.lock();
-        state.calls.push("CreateSnapshot");
         match state.errors.pop_front() {
             Some(error) => Err(error),
             None => {
