@@ -52,10 +52,12 @@ spec:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           # The agent serves this probe. That works because the containers of a pod share one IP address.
+          # /livez fails if the driver's Probe hangs. If Probe calls the storage backend, an outage can restart the
+          # driver on every node. For such a driver, see docs/guides/readiness.md#health-endpoints.
           livenessProbe:
             httpGet: {path: /livez, port: 9808}
             initialDelaySeconds: 5
-            timeoutSeconds: 5
+            timeoutSeconds: 5 # longer than the agent's --probe-timeout
           resources:
             requests: {cpu: 5m, memory: 8Mi}
             limits: {memory: 32Mi}

@@ -129,6 +129,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
           livenessProbe:
             httpGet: {path: /livez, port: 9808}
+            timeoutSeconds: 5 # longer than --probe-timeout
           readinessProbe:
             httpGet: {path: /readyz, port: 9808}
           securityContext:
@@ -187,6 +188,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
           livenessProbe:
             httpGet: {path: /livez, port: 9808}
+            timeoutSeconds: 5 # longer than --probe-timeout
           readinessProbe:
             httpGet: {path: /registrationz, port: 9808}
           securityContext:

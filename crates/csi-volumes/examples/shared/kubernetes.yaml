@@ -82,6 +82,7 @@ spec:
             - --share=/share/volumes
           livenessProbe:
             httpGet: {path: /livez, port: 9808}
+            timeoutSeconds: 5 # longer than --probe-timeout
           readinessProbe:
             httpGet: {path: /readyz, port: 9808}
           volumeMounts:
@@ -123,6 +124,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           livenessProbe:
             httpGet: {path: /livez, port: 9808}
+            timeoutSeconds: 5 # longer than --probe-timeout
           readinessProbe:
             httpGet: {path: /registrationz, port: 9808}
           securityContext:
