@@ -15,7 +15,7 @@ lint-features:
     cargo clippy --package csi-controllers --no-default-features --features k8s-openapi/v1_37 --locked -- --deny warnings
 
 tools := "scripts/book/run scripts/cli-reference scripts/imports"
-commands := "interop/run interop/bench interop/controllers/compare interop/controllers/run interop/disks/run interop/kernels interop/platforms/arm64 interop/platforms/kubernetes interop/platforms/nomad"
+commands := "interop/run interop/bench interop/controllers/compare interop/controllers/run interop/disks/run interop/kernels interop/platforms/arm64 interop/platforms/nomad"
 
 # The Python, and the tests of the release script; pyright needs the packages of interop/requirements.txt
 scripts:
@@ -62,7 +62,7 @@ disks *OPTIONS:
 cluster *OPTIONS:
     interop/cluster/run "$@"
 
-# A platform other than this machine's: arm64, kubernetes (old API servers) or nomad; as root
+# A platform other than this machine's: arm64 or nomad; as root
 [positional-arguments]
 platform NAME *OPTIONS:
     name=$1; shift; "interop/platforms/$name" "$@"

@@ -22,21 +22,6 @@ jobs:
       - run: cargo build --locked
       - run: scripts/smoke-test
 
-  old-kubernetes:
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
-        with: {persist-credentials: false}
-      - uses: ./.github/actions/tools
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        with: {init-shell: none}
-      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      - run: scripts/runner as-root interop/platforms/kubernetes
-        timeout-minutes: 60
-      - if: failure()
-        uses: ./.github/actions/logs
-        with: {name: old-kubernetes}
-
   nomad:
     runs-on: ubuntu-24.04
     steps:

@@ -58,7 +58,7 @@ jobs:
       - name: Make room for the build of Kubernetes
         run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
       - uses: ./.github/actions/tools
-      # The parts `switch` and `alerts` install Helm 3 and 4 from conda-forge.
+      # The parts `switch` and `alerts` install Helm 3 and 4 from conda-forge, and `skew` installs Kubernetes.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with: {init-shell: none}
       # containerd and runc come with the runner's Docker.

@@ -13,7 +13,7 @@ from harness.processes import BUILT, INTEROP
 from harness.scripted import SIDECARS
 from harness.workloads import create, wait_until_ready
 
-pytestmark = pytest.mark.usefixtures("loop_driver")
+pytestmark = pytest.mark.usefixtures("add_ons")
 
 # The file in manifests/ for each driver. The drivers need their clouds, so the scripted driver takes their place.
 DRIVERS = {

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from harness import cluster, host
+from harness import cluster, host, loop
 from harness.cluster import kubectl, until
 from harness.objects import is_registered, registered
 from harness.processes import BUILT, INTEROP, Failure, accepts
 
-pytestmark = pytest.mark.usefixtures("loop_driver")
+pytestmark = pytest.mark.usefixtures("add_ons")
 
 OURS = BUILT / "csi-identity"
 NAME = "disk.example.org"
@@ -206,7 +206,7 @@ def driver_folder(afterwards):
 
 def test_no_false_alarm_with_one_driver_or_many(afterwards):
     expect_health()
-    for number in range(1, MANY):
+    for number in range(len(registered()), MANY):
         name = f"disk-{number}.example.org"
         socket = cluster.KUBELET / "plugins" / name / "csi.sock"
         socket.parent.mkdir()
@@ -247,6 +247,9 @@ def test_doctor_in_a_debug_pod(driver_folder):
     page = (INTEROP.parent / "docs/guides/troubleshooting.md").read_text()
     command = next(line for line in page.splitlines() if line.startswith("$ kubectl debug node/"))
     command = command.removeprefix("$ kubectl ").replace("NODE", cluster.NODE).replace(" -it ", " ")
+    if cluster.version.is_before("1.30"):
+        # The kubectl of these versions lacks the profile.
+        command = command.replace(" --profile=sysadmin", "")
     cluster.import_image(re.findall(r"--image=(\S+)", command)[0])
     pod = next(word for word in kubectl(command).split() if word.startswith("node-debugger-"))
     until("the pod has ended", lambda: "terminated" in kubectl(f"get pod {pod} -o jsonpath={{.status}}"), 30)
@@ -259,5 +262,5 @@ def recover():
     SOCKET.unlink(missing_ok=True)
     REGISTRATION.unlink(missing_ok=True)
     # A kubelet that is restarted before would never do it.
-    until("the kubelet knows only csi-driver-loop", lambda: len(registered()) == 1, 60)
+    until("the kubelet knows only csi-driver-loop", lambda: set(registered()) <= {loop.NAME}, 60)
     until("the node is healthy again", lambda: doctor()[0] == 0, 60)

@@ -20,7 +20,7 @@ from harness.processes import BUILT, agent, resident_bytes_of
 from harness.status import annotation, grant_rights, log_in, status, wait_for_report, wait_for_state
 from harness.workloads import create, wait_until_ready
 
-pytestmark = pytest.mark.usefixtures("loop_driver", "viewer")
+pytestmark = pytest.mark.usefixtures("add_ons", "viewer")
 
 MANIFEST = Path(__file__).with_name("identity.yaml")
 BINDINGS = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings"
@@ -105,7 +105,7 @@ def driver(request, loop_driver, viewer):
     return LOOP
 
 
-def test_status_with_few_rights():
+def test_status_with_few_rights(loop_driver):
     """Readiness is unknown without nodes and pods, and known with the documented role."""
     log_in("newcomer")
     assert status().returncode == 2, "status needs some rights"
@@ -133,6 +133,30 @@ def test_first_pod_comes_after_the_registration(driver):
     kubectl("delete pod first --force")
     # It must not remove the taint of later tests.
     loop.upgrade()
+
+
+def test_startup_taint_stays_until_the_driver_is_ready(afterwards):
+    def taints():
+        return [taint["key"] for taint in api(f"/api/v1/nodes/{NODE}")["spec"].get("taints", [])]
+
+    kubectl(f"taint node {NODE} {TAINT}:NoSchedule other:PreferNoSchedule")
+    GO.folder.mkdir(parents=True)
+    GO.fail()
+    GO.start()
+    afterwards.callback(kubectl, f"delete --ignore-not-found -f {MANIFEST}")
+    afterwards.callback(stop, GO)
+    until("the driver is not ready", lambda: "readiness: not_ready" in annotation(GO.name), 60)
+    wait_for_state(GO.name, "not_ready")
+    assert status(GO.name).returncode == 1
+    assert sorted(taints()) == [TAINT, "other"]
+
+    GO.recover()
+    until("only the startup taint is removed", lambda: taints() == ["other"], 60)
+    wait_for_state(GO.name, "ready")
+    assert ": registered" in annotation(GO.name)
+    until("all is well", lambda: status(GO.name).returncode == 0, 30)
+    assert re.search(r"Versions: +1\.2\.3\n", status(GO.name).stdout)
+    kubectl(f"taint node {NODE} other-")
 
 
 def test_status_shows_an_update(driver):
@@ -193,7 +217,7 @@ def test_driver_is_killed_and_loses_its_rights(driver):
     print(f"stale after {delay:.1f} s")
 
 
-def test_node_is_created_again(go_driver):
+def test_node_is_created_again(loop_driver, go_driver):
     """Both identities come back, and the taint is removed after the new registration."""
     cluster.stop_part("kubelet")
     kubectl(f"delete node,csinode {NODE} --ignore-not-found")
@@ -210,7 +234,7 @@ def test_node_is_created_again(go_driver):
     until("the taint is removed", lambda: not is_tainted())
 
 
-def test_healthy_node_is_idle(go_driver):
+def test_healthy_node_is_idle(loop_driver, go_driver):
     def writes() -> int:
         """Also those that change nothing. The kubelet writes only the status of its Node."""
         pattern = r'^apiserver_request_total{.*resource="(?:csi)?nodes".*subresource="",verb="P.* (\d+)$'
@@ -222,7 +246,7 @@ def test_healthy_node_is_idle(go_driver):
     assert 0 < before == writes(), f"{before} writes, then {writes()}"
 
 
-def test_pod_that_comes_before_its_driver():
+def test_pod_that_comes_before_its_driver(loop_driver):
     """Without a volume limit in the CSINode, the scheduler would try again only after five minutes."""
     stop(LOOP)
     create("early", "loop", "16Mi")

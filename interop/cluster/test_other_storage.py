@@ -39,8 +39,9 @@ from harness.scripted import (
 )
 from harness.workloads import create, wait_until_ready
 
-pytestmark = pytest.mark.usefixtures("loop_driver")
+pytestmark = pytest.mark.usefixtures("add_ons")
 
+NEEDS_CLASSES = pytest.mark.needs_kubernetes("1.34", reason="VolumeAttributesClasses")
 CHANGES = """\
 apiVersion: storage.k8s.io/v1
 kind: VolumeAttributesClass
@@ -136,11 +137,13 @@ def attach(driver: Driver) -> Objects:
     driver.fail(INTERNAL, "ControllerPublishVolume")
     create("attached", "scripted", "1Gi")
     # Before that, the driver may not be registered yet.
-    until("the error of the driver", lambda: "errorCode" in json.dumps(attachments()), 60)
+    until("the error of the driver", lambda: "as the test wants it" in json.dumps(attachments()), 60)
     error = attachments()[0]["status"]["attachError"]
+    # Older API servers drop the field.
+    assert "errorCode" in error or cluster.version.is_before("1.35")
     driver.work("ControllerPublishVolume")
     wait_until_ready("attached")
-    objects = {**look("attached"), "attachment": attachments()[0], "code": error["errorCode"]}
+    objects = {**look("attached"), "attachment": attachments()[0], "code": error.get("errorCode")}
     name = volume_of("attached")["metadata"]["name"]
     kubectl("delete pod attached --timeout=60s")
     until("the volume is detached", lambda: not attachments(), 60)
@@ -151,7 +154,7 @@ def attach(driver: Driver) -> Objects:
 
 
 def expand(driver: Driver) -> Objects:
-    """A size that the driver cannot have, then one that it can."""
+    """A size that the driver cannot have, and one that it can."""
     create("expanded", "scripted", "1Gi")
     wait_until_ready("expanded")
 
@@ -160,14 +163,24 @@ def expand(driver: Driver) -> Objects:
             f"""patch pvc expanded --patch '{{"spec": {{"resources": {{"requests": {{"storage": "{size}"}}}}}}}}'"""
         )
 
-    ask("10Ti")
-    until("an error", lambda: "ControllerResizeInfeasible" in json.dumps(get("expanded")), 30)
-    impossible = look("expanded")
-    ask("5Gi")
-    until("the volume has grown", lambda: get("expanded")["status"]["capacity"]["storage"] == "5Gi", 60)
-    until("the expansion is over", lambda: "Resiz" not in json.dumps(get("expanded")["status"]), 30)
-    until("an event", lambda: "Normal VolumeResizeSuccessful" in events("expanded"), 30)
-    objects = {"impossible": impossible, "expanded": look("expanded")}
+    def ask_too_much(error: str) -> Objects:
+        ask("10Ti")
+        until("an error", lambda: error in json.dumps(get("expanded")), 30)
+        until("an event", lambda: "Warning VolumeResizeFailed" in events("expanded"), 30)
+        return look("expanded")
+
+    def grow() -> Objects:
+        ask("5Gi")
+        until("the volume has grown", lambda: get("expanded")["status"]["capacity"]["storage"] == "5Gi", 60)
+        until("the expansion is over", lambda: "Resiz" not in json.dumps(get("expanded")["status"]), 30)
+        until("an event", lambda: "Normal VolumeResizeSuccessful" in events("expanded"), 30)
+        return look("expanded")
+
+    if cluster.version.is_before("1.32"):
+        # The request cannot be lowered, and only a condition has the error.
+        objects = {"expanded": grow(), "impossible": ask_too_much("ControllerResizeError")}
+    else:
+        objects = {"impossible": ask_too_much("ControllerResizeInfeasible"), "expanded": grow()}
     driver.forget("expanded")
     return objects
 
@@ -260,7 +273,7 @@ def test_same_objects_when_the_storage_fails(scenario):
     run_with_both(Driver, scenario)
 
 
-@pytest.mark.parametrize("scenario", [attach, expand, change, lose, be_drained])
+@pytest.mark.parametrize("scenario", [attach, expand, pytest.param(change, marks=NEEDS_CLASSES), lose, be_drained])
 def test_same_objects_with_attached_volumes(scenario):
     run_with_both(NetworkDriver, scenario)
 

@@ -15,6 +15,7 @@ from harness.objects import CAPACITIES, CLAIMS, CONTENTS, SNAPSHOTS, VOLUMES
 
 pytestmark = pytest.mark.usefixtures("loop_driver")
 
+NEEDS_POLICY = pytest.mark.needs_kubernetes("1.30", reason="ValidatingAdmissionPolicies")
 DRIVER, OTHER_DRIVER, OTHER_NODE = "loop.csi.internal", "other.example.org", "other-node"
 TOPOLOGY, TAINT = f"topology.{DRIVER}/node", f"{DRIVER}/not-ready"
 SELECTED, REPORTER = "volume.kubernetes.io/selected-node", "csi-identity/unplaced-reporter"
@@ -50,6 +51,7 @@ def test_policy_can_be_left_out():
         assert "ValidatingAdmissionPolicy" not in cluster.helm("template", "loop", loop.CHART, option), option
 
 
+@NEEDS_POLICY
 def test_node_changes_only_its_own():
     # With this, the driver has all rights that it can have without sidecars.
     loop.upgrade(f"--set=startupTaint={TAINT}")
@@ -62,6 +64,7 @@ def test_node_changes_only_its_own():
     loop.upgrade()
 
 
+@NEEDS_POLICY
 def test_node_with_sidecars_changes_only_its_own():
     """For an installation with `sidecars: true`, whose resizer works for all nodes."""
     loop.use_sidecars(True)

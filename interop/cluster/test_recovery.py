@@ -25,7 +25,7 @@ SECOND, THIRD = MACHINES
 # Kills the command after the first request that has the text KILL_AFTER in its arguments.
 KUBECTL = f"""\
 #!/bin/sh
-{cluster.KUBERNETES} kubectl "$@" || exit
+{" ".join(cluster.PLAIN_KUBECTL)} "$@" || exit
 case "$*" in *"${{KILL_AFTER:-no request}}"*) kill -KILL $PPID;; esac
 """
 FAST_XFS = loop.XFS.replace("loop-xfs", "fast-xfs").replace("fstype: xfs", "fstype: xfs, pool: fast")

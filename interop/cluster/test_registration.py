@@ -167,16 +167,21 @@ def test_driver_and_agent_in_a_daemonset():
     kubelet.delete_csinode()
     kubelet.start()
     expect("`plugins_registry` is removed, and the kubelet restarts")
-    # Two drivers cannot have the same socket. The first one has to keep it, as long as it is ready.
     kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=60s")
+    if not cluster.version.is_before("1.22"):
+        expect_surge_to_wait()
+    kubectl("delete -f -", input=manifest)
+    until("the driver is gone", lambda: not kubelet.drivers(), 60)
+
+
+def expect_surge_to_wait():
+    """Two drivers cannot have the same socket, so the first one keeps it while it is ready. `maxSurge` needs 1.22."""
     surge = '{"spec": {"updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}}'
     kubectl(f"patch daemonset/csi-driver --namespace kube-system --patch '{surge}'")
     kubectl("rollout restart daemonset/csi-driver --namespace kube-system")
     status = kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=15s", check=False)
     assert "successfully" not in status
     assert is_registered(NAME)
-    kubectl("delete -f -", input=manifest)
-    until("the driver is gone", lambda: not kubelet.drivers(), 60)
 
 
 @pytest.mark.parametrize("name", MANIFESTS)

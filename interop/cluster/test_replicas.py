@@ -9,7 +9,7 @@ from harness.objects import LEASES, get, volume_of
 from harness.scripted import KUBECONFIG, SIDECARS, NetworkDriver
 from harness.workloads import create, wait_until_ready
 
-pytestmark = pytest.mark.usefixtures("loop_driver")
+pytestmark = pytest.mark.usefixtures("add_ons")
 
 # How long volumes may have to wait for the next replica
 AFTER_CRASH, AFTER_STOP = 20, 2

@@ -20,7 +20,7 @@ PAGE = ROOT / "docs/reference/switch.md"
 NAME = "csi.huawei.com"
 LABEL = "topology.kubernetes.io/protocol.iscsi"
 MANIFEST = Path(__file__).with_name("vendor.yaml").read_text()
-CONTROLLER_ROLE = ROOT / "interop/platforms/controllers.yaml"
+CONTROLLER_ROLE = Path(__file__).with_name("controllers.yaml")
 # The two controllers of the array
 PORTS = [8088, 8089]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from harness import cluster, conda, ginkgo, node_sidecars
 from harness.pages import ROOT, blocks
 from harness.processes import BUILT, INTEROP, TARGET, Argument, Failure, cargo, go, install
+from harness.versions import Versions
 
 # Programs that are not built here, and the Debian packages that have them
 NEEDED = {
@@ -31,6 +32,8 @@ MUSL = f"{os.uname().machine}-unknown-linux-musl"
 RELEASES = {"c74a3ae": [], "4d1b82d": ["blkid"], "eb26483": [], "d5bd879": [], "e495c4f": [], "fb71e54": []}
 # The page on writing a driver, and where that driver is built
 DRIVER_PAGE, NEWCOMER = ROOT / "docs/tutorials/driver.md", BUILT / "newcomer"
+# The sidecars that programs/old-sidecars pins
+OLD_SIDECARS = BUILT / "old-sidecars"
 
 
 def common() -> None:
@@ -48,7 +51,8 @@ def common() -> None:
     install(cargo("csi-driver-loop", "csi-driver-loop", "dist-loop"))
     install(cargo("scripted-driver", "scripted-driver", "release"))
     install(cargo("stock-tonic", "registrar", "release"), "tonic-registrar")
-    with_kubernetes("build", "-o", f"{BUILT}/", "./programs/kubernetes", "tool")
+    kubernetes = [] if Versions.of_run().control_plane else ["./programs/kubernetes"]
+    with_kubernetes("build", "-o", f"{BUILT}/", *kubernetes, "tool")
 
 
 def storage_suite() -> None:
@@ -71,6 +75,13 @@ def switch_tools() -> None:
     """Installs Helm, and builds the last release whose `switch` merged sidecars."""
     helms()
     released_cli("fb71e54")
+
+
+def old_sidecars() -> None:
+    """Installs Helm, and builds the upstream sidecars of August 2024."""
+    helms()
+    command = ["go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", f"{OLD_SIDECARS}/", "tool"]
+    subprocess.run(command, cwd=INTEROP / "programs/old-sidecars", env=os.environ | {"CGO_ENABLED": "0"}, check=True)
 
 
 def archives() -> None:

@@ -17,13 +17,15 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from harness import host
-from harness.control_plane import KUBERNETES, Launcher
+from harness import host, versions
+from harness.control_plane import Launcher
 from harness.host import LOGS
 from harness.processes import BUILT, INTEROP, Argument, Failure, resident_bytes_of, wait_for
+from harness.versions import Versions
 
 Json = dict[str, Any]
 Process = subprocess.Popen[str]
@@ -110,19 +112,13 @@ NETWORK = {
 }
 
 API_SERVER_FLAGS = f"""--authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --allow-privileged
-    --kubelet-preferred-address-types=InternalIP --shutdown-watch-termination-grace-period=2s {AUDIT}"""
-LAUNCHER = Launcher(WORK, host=ADDRESS, port=443, flags=API_SERVER_FLAGS, tokens=TOKENS)
-KUBECTL = [KUBERNETES, "kubectl", f"--kubeconfig={WORK}/admin.kubeconfig"]
-PARTS = {
-    "etcd": " ".join(LAUNCHER.etcd_command()),
-    "containerd": f"containerd --config {WORK}/containerd.toml",
-    "apiserver": " ".join(LAUNCHER.api_server_command()),
-    "controllers": f"""{KUBERNETES} controllers --kubeconfig={WORK}/admin.kubeconfig --leader-elect=false
-        --root-ca-file={WORK}/apiserver.crt --service-account-private-key-file={LAUNCHER.key}""",
-    "scheduler": f"{KUBERNETES} scheduler --kubeconfig={WORK}/admin.kubeconfig --leader-elect=false",
-    "kubelet": f"""{KUBERNETES} kubelet --config={WORK}/kubelet.yaml --kubeconfig={WORK}/kubelet.kubeconfig
-        --hostname-override={NODE} --node-ip={ADDRESS}""",
-}
+    --kubelet-preferred-address-types=InternalIP {AUDIT}"""
+WATCH_GRACE_PERIOD = "--shutdown-watch-termination-grace-period=2s"
+LAUNCHER = Launcher(WORK, host=ADDRESS, port=443, tokens=TOKENS)
+KUBERNETES = versions.KUBERNETES
+# kubectl without a kubeconfig, and with that of the administrator
+PLAIN_KUBECTL = versions.command("kubectl", Versions.of_run().kubectl)
+KUBECTL = [*PLAIN_KUBECTL, f"--kubeconfig={WORK}/admin.kubeconfig"]
 # What the image of our own driver has in it
 DRIVER = ["csi-driver-loop", "losetup", "mount", "fsfreeze"]
 DRIVER += ["mkfs.ext4", "debugfs", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
@@ -130,7 +126,9 @@ DRIVER += ["mkfs.ext4", "debugfs", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs
 SIDECARS = ["csi-provisioner", "csi-attacher", "csi-resizer", "csi-snapshotter"]
 SIDECARS += ["csi-node-driver-registrar", "livenessprobe"]
 
-# The commands of this cluster's parts, which may be more than PARTS. There are none while it is stopped.
+# The versions with which this cluster has started
+version = Versions.of_run()
+# The commands of this cluster's parts, to which a test may add. There are none while it is stopped.
 commands: dict[str, str] = {}
 parts: dict[str, Process] = {}
 # All that `run` has started
@@ -139,10 +137,12 @@ started: list[Process] = []
 images: dict[str, object] = {}
 
 
-def start() -> None:
-    """Starts the cluster, as when a machine is switched on for the first time."""
+def start(wanted: Versions | None = None) -> None:
+    """Starts the cluster, as when a machine is switched on for the first time. By default, it has the run's versions."""
+    global version
     require_namespaces()
-    commands.update(PARTS)
+    version = wanted or Versions.of_run()
+    commands.update(part_commands(version))
     folder = Path(os.environ[host.WORK_FOLDER])
     folder.mkdir()
     shell("mount --make-rprivate /; mount -t tmpfs tmpfs /var/lib; mount -t tmpfs tmpfs /run")
@@ -153,6 +153,8 @@ def start() -> None:
         folder.mkdir()
         (WORK / folder.name).mkdir()
         shell(f"mount --bind {WORK / folder.name} {folder}")
+    # Otherwise each mount also appears in WORK, and old kubelets do not unstage a volume that is mounted twice.
+    shell(f"mount --make-private {KUBELET}; mount --make-shared {KUBELET}")
     shell(f"mount --bind {LOGS} /var/log")
     # All clusters have the same address, so kubectl and helm would mix up what they remember of them.
     os.environ["KUBECACHEDIR"] = str(WORK / "cache")
@@ -178,6 +180,37 @@ def start() -> None:
     switch_on()
     import_image("docker.io/library/pause:1", ["busybox"], ["sleep", "infinity"])
     import_image("docker.io/library/busybox:latest")
+
+
+def part_commands(wanted: Versions) -> dict[str, str]:
+    """Returns the command of each part of a cluster with these versions, in the order in which the parts start."""
+    flags = API_SERVER_FLAGS if wanted.is_before("1.27") else f"{API_SERVER_FLAGS} {WATCH_GRACE_PERIOD}"
+    launcher = replace(LAUNCHER, conda_version=wanted.control_plane, flags=flags)
+    client = f"--kubeconfig={WORK}/admin.kubeconfig --leader-elect=false"
+    keys = f"--root-ca-file={WORK}/apiserver.crt --service-account-private-key-file={launcher.key}"
+    return {
+        "etcd": " ".join(launcher.etcd_command()),
+        "containerd": f"containerd --config {WORK}/containerd.toml",
+        "apiserver": " ".join(launcher.api_server_command()),
+        "controllers": " ".join([*launcher.binary("controllers"), client, keys]),
+        "scheduler": " ".join([*launcher.binary("scheduler"), client]),
+        "kubelet": " ".join(kubelet_command(wanted, NODE, WORK)),
+    }
+
+
+def kubelet_command(wanted: Versions, node: str, folder: Path) -> list[str]:
+    """Returns the command of a kubelet that has its configuration and containerd's socket in `folder`."""
+    flags = [f"--config={folder}/kubelet.yaml", f"--kubeconfig={folder}/kubelet.kubeconfig"]
+    flags += [f"--hostname-override={node}", f"--node-ip={ADDRESS}"]
+    if wanted.has_kubelet_before("1.24"):
+        flags.append("--container-runtime=remote")
+    if wanted.has_kubelet_before("1.27"):
+        # These kubelets ignore `containerRuntimeEndpoint` in their configuration.
+        flags.append(f"--container-runtime-endpoint=unix://{folder}/containerd.sock")
+    if wanted.has_kubelet_before("1.35") and not wanted.has_kubelet_before("1.32"):
+        # These kubelets know `crashLoopBackOff`, but refuse it without its feature gate.
+        flags.append("--feature-gates=KubeletCrashLoopBackOffMax=true")
+    return [*versions.command("kubelet", wanted.kubelet), *flags]
 
 
 def is_running() -> bool:
@@ -239,6 +272,13 @@ def start_part(part: str) -> None:
 
 def stop_part(part: str) -> None:
     terminate(parts.pop(part))
+
+
+def restart_part(part: str, command: str) -> None:
+    """Replaces a part's command. A test that does not change it back ends with `stop`."""
+    stop_part(part)
+    commands[part] = command
+    start_part(part)
 
 
 def run(*command: Argument, log: str = "programs", stdout: int | None = None) -> Process:

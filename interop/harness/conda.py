@@ -13,7 +13,7 @@ PACKAGES = BUILT / "conda"
 
 def install(package: str, version: str) -> Path:
     """Returns the directory with the package's binaries. It needs the network only the first time."""
-    directory = PACKAGES / f"{package}-{version}"
+    directory = binaries(package, version).parent
     if not directory.exists():
         if not shutil.which("micromamba"):
             raise Failure(f"micromamba is needed to install {package} {version}; see https://mamba.readthedocs.io")
@@ -27,4 +27,9 @@ def install(package: str, version: str) -> Path:
             # Another run may have been faster.
             with suppress(OSError):
                 Path(temporary, "new").rename(directory)
-    return directory / "bin"
+    return binaries(package, version)
+
+
+def binaries(package: str, version: str) -> Path:
+    """Returns the directory in which `install` puts the package's binaries."""
+    return PACKAGES / f"{package}-{version}" / "bin"

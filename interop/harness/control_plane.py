@@ -1,4 +1,4 @@
-"""Starts etcd and the API server, for the tests in cluster/, controllers/ and platforms/."""
+"""Starts etcd and the API server, for the tests in cluster/ and controllers/."""
 
 import http.client
 import ssl
@@ -10,14 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness import conda
-from harness.processes import BUILT, Failure
+from harness import conda, versions
+from harness.processes import Failure
 
-KUBERNETES = BUILT / "kubernetes"
 ETCD_ADDRESS = "127.0.0.1:2379"
-CONDA_ETCD = "3.4.16"
-# The name of each subcommand of KUBERNETES as a binary of conda-forge
-CONDA_BINARIES = {"apiserver": "kube-apiserver", "controllers": "kube-controller-manager"}
 START_SECONDS = 240
 
 
@@ -52,8 +48,9 @@ class Launcher:
 
     def etcd_command(self) -> list[str]:
         if self.conda_version:
-            return [f"{conda.install('etcd', CONDA_ETCD)}/etcd", f"--data-dir={self.directory}/etcd"]
-        return [str(KUBERNETES), "etcd", f"{self.directory}/etcd"]
+            # The tests end processes, not machines.
+            return [*self.binary("etcd"), f"--data-dir={self.directory}/etcd", "--unsafe-no-fsync"]
+        return [*self.binary("etcd"), f"{self.directory}/etcd"]
 
     def api_server_command(self, etcd: str = ETCD_ADDRESS) -> list[str]:
         flags = f"""--etcd-servers=http://{etcd} --bind-address={self.host} --advertise-address={self.host}
@@ -64,10 +61,8 @@ class Launcher:
         return [*self.binary("apiserver"), *flags.split()]
 
     def binary(self, subcommand: str) -> list[str]:
-        """Returns the start of the command for a key of CONDA_BINARIES."""
-        if self.conda_version:
-            return [f"{conda.install('kubernetes-server', self.conda_version)}/{CONDA_BINARIES[subcommand]}"]
-        return [str(KUBERNETES), subcommand]
+        """Returns the start of the command for a key of `versions.CONDA_BINARIES`."""
+        return versions.command(subcommand, self.conda_version)
 
     def wait_until_ready(self, server: subprocess.Popen[Any]) -> None:
         deadline = time.monotonic() + START_SECONDS
@@ -81,7 +76,7 @@ class Launcher:
 
 def install_from_conda(version: str) -> None:
     """Downloads the binaries for a `Launcher` with this version, which runs without the network."""
-    conda.install("etcd", CONDA_ETCD)
+    conda.install("etcd", versions.CONDA_ETCD)
     conda.install("kubernetes-server", version)
 
 

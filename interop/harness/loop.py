@@ -6,8 +6,11 @@ from harness import cluster
 from harness.cluster import api, kubectl, until
 from harness.objects import capacities, is_registered
 from harness.processes import BUILT, INTEROP
+from harness.versions import Versions
 
 NAME = "loop.csi.internal"
+# As in the chart's `kubeVersion`
+OLDEST_KUBERNETES = "1.24"
 CHART = INTEROP.parent / "deploy/charts/csi-driver-loop"
 # The machine's disk may have less space than volumes should leave free.
 OPTIONS = ["--set=keepFree=0", "--wait", "--timeout=60s"]
@@ -61,6 +64,10 @@ def uninstall() -> None:
     until("the driver leaves the CSINode", lambda: not is_registered(NAME))
 
 
+def supports(versions: Versions) -> bool:
+    return not versions.is_before(OLDEST_KUBERNETES)
+
+
 def is_installed() -> bool:
     return bool(api("/apis/apps/v1/namespaces/kube-system/daemonsets?fieldSelector=metadata.name=loop")["items"])
 
@@ -78,7 +85,12 @@ def start_snapshot_controller() -> None:
     """Starts it with the rights that its own manifest gives it, and without options."""
     if has_snapshots():
         return
-    kubectl(f"apply -k {cluster.module('github.com/kubernetes-csi/external-snapshotter/client/v8')}/config/crd")
+    crds = cluster.module("github.com/kubernetes-csi/external-snapshotter/client/v8") / "config/crd"
+    if cluster.version.is_before("1.25"):
+        # These API servers refuse CRDs of group snapshots.
+        kubectl("apply " + " ".join(f"-f {file}" for file in crds.glob("snapshot.*.yaml")))
+    else:
+        kubectl(f"apply -k {crds}")
     kubectl("wait --for=condition=Established crd --all --timeout=60s")
     source = cluster.module("github.com/kubernetes-csi/external-snapshotter/v8")
     kubectl(f"apply -f {source}/deploy/kubernetes/snapshot-controller/rbac-snapshot-controller.yaml")

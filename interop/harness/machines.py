@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from harness import cluster, host
-from harness.cluster import ADDRESS, DATA, KUBELET, KUBERNETES, LOGS, WORK, kubectl, shell
+from harness.cluster import ADDRESS, DATA, KUBELET, LOGS, WORK, kubectl, shell
 from harness.processes import accepts, wait_for
 
 # Process 1 of a node. Copies of the first node's mounts would keep its volumes in use.
@@ -95,9 +95,7 @@ class Machine:
         wait_for(f"containerd on {self.name}", lambda: accepts(self.folder / "containerd.sock"), 60)
 
     def start_kubelet(self) -> None:
-        files = [f"--config={self.folder}/kubelet.yaml", f"--kubeconfig={self.folder}/kubelet.kubeconfig"]
-        node = [f"--hostname-override={self.name}", f"--node-ip={ADDRESS}"]
-        self.run(KUBERNETES, "kubelet", *files, *node, log="kubelet")
+        self.run(*cluster.kubelet_command(cluster.version, self.name, self.folder), log="kubelet")
 
     def first_process(self) -> int:
         return int(cluster.output(["pgrep", f"--parent={self.processes[0].pid}"]))

@@ -117,6 +117,9 @@ def is_ignored(kind: str, metadata: Json) -> bool:
     if kind == "Lease":
         is_of_api_server = "apiserver.kubernetes.io/identity" in metadata.get("labels", {})
         return is_of_api_server or metadata["namespace"] == "kube-node-lease"
+    if kind == "Secret" and "kubernetes.io/service-account.name" in metadata.get("annotations", {}):
+        # Before 1.24, Kubernetes creates a token for each service account.
+        return True
     return (kind, metadata["name"]) in IGNORED_OBJECTS
 
 

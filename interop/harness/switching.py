@@ -43,7 +43,8 @@ class User:
 
     def run(self, script: str, fails: bool = False) -> str:
         """Returns all that the user sees."""
-        command = ["bash", "-eo", "pipefail", "-c", f'kubectl() {{ kubernetes kubectl "$@"; }}\n{script}']
+        function = f'kubectl() {{ {" ".join(cluster.PLAIN_KUBECTL)} "$@"; }}'
+        command = ["bash", "-eo", "pipefail", "-c", f"{function}\n{script}"]
         ended = subprocess.run(
             command, env=self.environment, cwd=self.directory, capture_output=True, text=True, check=False
         )
