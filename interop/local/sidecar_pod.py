@@ -65,16 +65,18 @@ class Pod(ExitStack):
         self.registration = self.registry / f"{NAME}-reg.sock"
         self.addresses: dict[str, str] = {}
 
-    def start(self, state: str = "ready") -> None:
-        """Starts the driver in a state, and waits until both sidecars listen."""
+    def start(self) -> None:
+        """Starts the driver, and waits until both sidecars listen."""
         self.registry.mkdir()
         self.driver = Driver(self.driver_socket)
         self.callback(self.driver.stop)
-        self.driver.state = state
-        paths = [f"--kubelet-registration-path={HOST_PATH}", f"--plugin-registration-path={self.registry}"]
-        self.registrar = self.start_sidecar(REGISTRAR, *paths)
+        self.registrar = self.start_registrar()
         self.start_sidecar(LIVENESSPROBE, "--probe-timeout=2s")
         wait_for("the registration socket listens", lambda: accepts(self.registration))
+
+    def start_registrar(self) -> Process:
+        paths = [f"--kubelet-registration-path={HOST_PATH}", f"--plugin-registration-path={self.registry}"]
+        return self.start_sidecar(REGISTRAR, *paths)
 
     def start_sidecar(self, binary: str, *flags: str) -> Process:
         with socket.create_server(("127.0.0.1", 0)) as free:

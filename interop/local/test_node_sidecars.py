@@ -1,4 +1,4 @@
-"""Compares our csi-node-driver-registrar and livenessprobe with the upstream sidecars.
+"""Compares the details of our registrar and livenessprobe that interop/node_sidecars/compare does not see.
 
 Each test runs once for each side, with the same flags and the same driver. It expects the same result from both sides,
 unless `DIFFERENCES` has the situation.
@@ -13,7 +13,7 @@ import pytest
 from harness import node_sidecars
 from harness.node_sidecars import LIVENESSPROBE, REGISTRAR
 from harness.pages import ROOT
-from harness.processes import accepts, wait_for
+from harness.processes import accepts
 from local.sidecar_pod import HOST_PATH, NAME, Pod
 
 OK = 200, "ok"
@@ -21,10 +21,8 @@ INFO = "OK", {"type": "CSIPlugin", "name": NAME, "endpoint": HOST_PATH, "support
 # The intended differences: a row of docs/explanation/upstream.md, the upstream result and our result
 DIFFERENCES = {
     "The registration socket is created": (0o700, 0o600),
-    "The kubelet refuses the driver": (("UNAVAILABLE", "exits with 1"), ("OK", "creates a new socket")),
-    "The registration socket is deleted": ((False, (404, "registration socket does not exist")), (True, OK)),
+    "Another registrar uses the registration socket": (OK, (404, "registration socket does not exist")),
     "A restarted kubelet calls GetInfo while the driver is down": ((INFO, True), (("UNAVAILABLE", {}), False)),
-    "The driver stops before the kubelet has registered it": (OK, (404, "registration socket does not exist")),
     # Regular expressions for the body, by the driver's state
     "Probe fails, hangs or cannot connect": (
         {
@@ -88,33 +86,10 @@ def test_each_difference_is_in_the_manual():
     assert [row for row in DIFFERENCES if f"\n| {row} | " not in page] == []
 
 
-@pytest.mark.parametrize("state", ["ready", "not ready", "failing", "hanging"])
-def test_the_kubelet_finds_a_driver_whatever_its_probe_does(pod, state):
-    pod.start(state)
-    assert pod.call("GetInfo") == INFO
-    assert pod.get(REGISTRAR) == OK
-
-
 def test_an_accepted_driver_keeps_one_socket_that_only_its_owner_can_use(registered, expected):
     assert registered.call("GetInfo") == INFO
     assert [file.name for file in registered.registry.iterdir()] == [f"{NAME}-reg.sock"]
     assert stat.S_IMODE(registered.registration.stat().st_mode) == expected["The registration socket is created"]
-
-
-def test_a_refused_registrar_exits_or_creates_a_new_socket(pod, expected):
-    pod.start()
-    assert pod.call("GetInfo") == INFO
-    # The link keeps the inode, so that a new socket cannot get the same number.
-    refused = pod.registry.with_name("refused.sock")
-    refused.hardlink_to(pod.registration)
-    code, _ = pod.call("NotifyRegistrationStatus", plugin_registered=False, error="refused by the test")
-
-    def reaction():
-        if pod.registrar.poll() is not None:
-            return f"exits with {pod.registrar.returncode}"
-        return accepts(pod.registration) and not pod.registration.samefile(refused) and "creates a new socket"
-
-    assert (code, wait_for("the registrar reacts", reaction)) == expected["The kubelet refuses the driver"]
 
 
 def test_sigterm_removes_the_registration_socket(registered):
@@ -123,12 +98,12 @@ def test_sigterm_removes_the_registration_socket(registered):
     assert list(registered.registry.iterdir()) == []
 
 
-def test_a_deleted_registration_socket_is_reported_or_recreated(registered, expected):
-    registered.registration.unlink()
-    assert_soon(
-        lambda: (accepts(registered.registration), registered.get(REGISTRAR)),
-        expected["The registration socket is deleted"],
-    )
+def test_a_second_registrar_replaces_the_socket_or_waits(registered, expected, side):
+    registered.start_registrar()
+    assert_soon(lambda: registered.get(REGISTRAR), expected["Another registrar uses the registration socket"])
+    registered.registrar.terminate()
+    registered.registrar.wait(15)
+    assert_soon(lambda: accepts(registered.registration), side == "ours")
 
 
 def test_get_info_succeeds_or_removes_the_socket_while_the_driver_is_down(registered, expected):
@@ -137,13 +112,6 @@ def test_get_info_succeeds_or_removes_the_socket_while_the_driver_is_down(regist
         lambda: (registered.call("GetInfo"), registered.registration.exists()),
         expected["A restarted kubelet calls GetInfo while the driver is down"],
     )
-
-
-def test_an_unregistered_driver_that_stops_keeps_or_loses_its_registration_socket(pod, expected):
-    pod.start()
-    pod.driver.stop()
-    assert pod.get(LIVENESSPROBE)[0] == 500
-    assert_soon(lambda: pod.get(REGISTRAR), expected["The driver stops before the kubelet has registered it"])
 
 
 @pytest.mark.parametrize(

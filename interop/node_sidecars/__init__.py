@@ -1,0 +1,1 @@
+"""The randomized comparison of our registrar and livenessprobe with the upstream sidecars."""
