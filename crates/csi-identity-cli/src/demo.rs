@@ -67,7 +67,7 @@ async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result
     let (stop, stopped) = oneshot::channel::<()>();
     let driver_task =
         tokio::spawn(plugin.run_until(node.options(DRIVER_NAME), async { _ = stopped.await }));
-    let client = Client::new(node.endpoint(DRIVER_NAME), Duration::from_secs(1));
+    let client = Client::new(node.endpoint(DRIVER_NAME), STEP_TIMEOUT);
     printer.probe_until(&client, "not ready").await?;
 
     printer.print_step("The backend comes up. The driver registers with the kubelet.")?;

@@ -48,9 +48,10 @@ pub use rules::{Problem, RULES, Rule, Severity};
 ///
 /// Fails if nothing listens at the endpoint.
 pub async fn verify(plugin: Endpoint) -> io::Result<Report> {
-    let channel = Channel::new(plugin.clone(), &ConnectOptions::default());
+    let timeout = Duration::from_secs(10);
+    let channel = Channel::new(plugin.clone(), &ConnectOptions { timeout, ..Default::default() });
     let started = Instant::now();
-    while channel.connect().await.is_err() && started.elapsed() < Duration::from_secs(10) {
+    while channel.connect().await.is_err() && started.elapsed() < timeout {
         sleep(Duration::from_millis(10)).await;
     }
     let observation = observe(&plugin, &ObserveOptions::default()).await?;

@@ -3,6 +3,9 @@
 //! A [`Channel`] has at most one open HTTP/2 connection, which all its clones share. A call opens a
 //! new connection if there is no open connection. A request is sent a second time only if the first
 //! connection closed before the request was sent.
+//!
+//! A call waits for its connection without a limit of its own. A busy server is as slow to accept a
+//! connection as to respond, so the caller's timeout has to cover both.
 
 use std::error::Error;
 use std::fs;
@@ -19,12 +22,12 @@ use std::time::Duration;
 use http::uri::{self, Scheme, Uri};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::client::conn::http2::{SendRequest, handshake};
+use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -36,10 +39,18 @@ use crate::connection::peek;
 use crate::path_error::explain_path_error;
 use crate::{Authority, Endpoint};
 
+/// The maximum size of the headers of a response, in bytes, which is the default of grpc-go. The
+/// message of a gRPC error is a header, and can be a whole error page of a storage array.
+const MAX_HEADER_LIST_SIZE: u32 = 16 << 20;
+
+/// The time between two attempts to connect to a server whose queue of new connections is full.
+const FULL_QUEUE_RETRY_DELAY: Duration = Duration::from_millis(20);
+
 /// The settings with which a [`Channel`] connects to a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectOptions {
-    /// How long the server may take to respond to a new connection, 1 s by default.
+    /// How long [`Channel::connect`] waits for the server to respond, 1 s by default. A call that
+    /// needs a new connection waits until the caller drops the call.
     pub timeout: Duration,
     /// The form of the HTTP/2 `:authority` header that the client sends.
     pub authority: Authority,
@@ -122,9 +133,9 @@ impl ConnectError {
 
 /// A client connection for the clients that tonic generates.
 ///
-/// The channel connects at the first call, and again after the server has restarted. While the
-/// server cannot be reached, calls fail immediately with UNAVAILABLE, and [`ConnectError::of`]
-/// returns the reason. Clones share the connection.
+/// The channel connects at the first call, and again after the server has restarted. While no
+/// server listens, calls fail immediately with UNAVAILABLE, and [`ConnectError::of`] returns the
+/// reason. Calls have no timeout. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Channel(Arc<ChannelState>);
 
@@ -172,9 +183,14 @@ impl Channel {
     ///
     /// # Errors
     ///
-    /// Returns a [`ConnectError`] that says why the server cannot be reached.
+    /// Returns a [`ConnectError`] that says why the server cannot be reached, or that the server
+    /// has not responded within [`ConnectOptions::timeout`].
     pub async fn connect(&self) -> Result<(), ConnectError> {
-        self.0.get_or_connect().await.map(drop)
+        let max_wait = self.0.options.timeout;
+        match timeout(max_wait, self.0.get_or_connect()).await {
+            Ok(result) => result.map(drop),
+            Err(_elapsed) => Err(self.0.not_grpc(format!("no answer within {max_wait:?}"))),
+        }
     }
 
     /// Waits until the current connection closes. Returns immediately if the channel has never
@@ -241,14 +257,10 @@ impl ChannelState {
     /// Connects to the socket, and starts an HTTP/2 connection. With the default authority, also
     /// checks that the server responds in HTTP/2.
     async fn open_connection(&self) -> Result<Http2Connection, ConnectError> {
-        let ConnectOptions { timeout, authority } = self.options;
+        let authority = self.options.authority;
         let to_connect_error =
             |error: io::Error| ConnectError::from_io_error(&self.endpoint, &error);
-        let not_grpc = |reason| {
-            let path = self.endpoint.path().to_owned();
-            ConnectError::NotGrpc { path, reason }
-        };
-        let stream = UnixStream::connect(self.endpoint.path()).await.map_err(to_connect_error)?;
+        let stream = connect_to_socket(self.endpoint.path()).await.map_err(to_connect_error)?;
         let socket = stream.as_fd().try_clone_to_owned().map_err(to_connect_error)?;
         let stream = match authority {
             Authority::Localhost => Either::Left(stream),
@@ -257,14 +269,15 @@ impl ChannelState {
         // The handshake sends only the client's preface, to which every gRPC server responds. The
         // executor holds back hyper's tasks, so that hyper does not consume that response yet.
         let (start_sender, may_start) = watch::channel(false);
-        let (request_sender, connection_task) =
-            handshake(DelayedExecutor(may_start), TokioIo::new(stream))
-                .await
-                .map_err(|error| not_grpc(error.to_string()))?;
+        let (request_sender, connection_task) = Builder::new(DelayedExecutor(may_start))
+            .max_header_list_size(MAX_HEADER_LIST_SIZE)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| self.not_grpc(error.to_string()))?;
         // With another authority, the relay task reads from the socket and would consume the
         // response.
         if authority == Authority::Localhost {
-            check_http2_response(socket, timeout).await.map_err(not_grpc)?;
+            check_http2_response(socket).await.map_err(|reason| self.not_grpc(reason))?;
         }
         start_sender.send_replace(true);
         let closed = CancellationToken::new();
@@ -276,6 +289,23 @@ impl ChannelState {
             }
         });
         Ok(Http2Connection { request_sender, closed })
+    }
+
+    fn not_grpc(&self, reason: String) -> ConnectError {
+        ConnectError::NotGrpc { path: self.endpoint.path().to_owned(), reason }
+    }
+}
+
+/// Connects to a Unix socket, and waits while the server's queue of new connections is full.
+async fn connect_to_socket(path: &Path) -> io::Result<UnixStream> {
+    loop {
+        match UnixStream::connect(path).await {
+            // Linux offers no event for free space in the queue.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                sleep(FULL_QUEUE_RETRY_DELAY).await;
+            }
+            result => return result,
+        }
     }
 }
 
@@ -301,19 +331,18 @@ where
 
 /// Checks that the first bytes from a server look like HTTP/2, without consuming these bytes. The
 /// error describes what the server did instead.
-async fn check_http2_response(socket: OwnedFd, max_wait: Duration) -> Result<(), String> {
+async fn check_http2_response(socket: OwnedFd) -> Result<(), String> {
     let socket = UnixStream::from_std(socket.into()).map_err(|error| error.to_string())?;
     let mut first_bytes = [0; 32];
-    match timeout(max_wait, peek(&socket, &mut first_bytes)).await {
-        Ok(Ok(0) | Err(_)) => Err("it closed the connection".to_owned()),
+    match peek(&socket, &mut first_bytes).await {
+        Ok(0) | Err(_) => Err("it closed the connection".to_owned()),
         // The first HTTP/2 frame is short, so its length starts with a zero byte. Text never starts
         // with a zero byte.
-        Ok(Ok(_)) if first_bytes[0] == 0 => Ok(()),
-        Ok(Ok(len)) => {
+        Ok(_) if first_bytes[0] == 0 => Ok(()),
+        Ok(len) => {
             let first_bytes = String::from_utf8_lossy(&first_bytes[..len]);
             Err(format!("it answered {:?}", first_bytes.lines().next().unwrap_or_default()))
         }
-        Err(_) => Err(format!("no answer within {max_wait:?}")),
     }
 }
 

@@ -89,6 +89,22 @@ async fn connecting_to_a_non_grpc_server_fails_with_an_error_that_describes_its_
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_call_waits_for_a_silent_server_even_if_the_queue_of_new_connections_is_full() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("a.sock")).unwrap();
+    let listener = UnixListener::bind(endpoint.path()).unwrap();
+    rustix::net::listen(&listener, 0).unwrap();
+    // The first connection fills the queue.
+    for _ in 0..2 {
+        let channel = Channel::new(endpoint.clone(), &ConnectOptions::default());
+        let mut client = RegistrationClient::new(channel);
+        let call = client.get_info(InfoRequest {});
+        let result = tokio::time::timeout(Duration::from_secs(60), call).await;
+        assert!(result.is_err(), "{result:?}");
+    }
+}
+
 #[tokio::test]
 async fn client_channel_reconnects_after_the_server_restarts() {
     let mut server = TestServer::start(ServeOptions::default());

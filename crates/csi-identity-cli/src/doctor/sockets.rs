@@ -138,8 +138,7 @@ async fn query_driver(node: &InspectedNode, path: PathBuf) -> DriverSocket {
 
 /// Creates a gRPC client for a socket, which sends the given `:authority` header.
 fn new_client(socket: &FileHandle, authority: Authority, call_timeout: Duration) -> Client {
-    // The call must time out before the connection does, because the report shows its timeout.
-    let options = ConnectOptions { timeout: call_timeout * 2, authority };
+    let options = ConnectOptions { authority, ..ConnectOptions::default() };
     let endpoint = Endpoint::from_path(socket.proc_fd_path()).expect("it is a short absolute path");
     Client::with_channel(Channel::new(endpoint, &options), call_timeout)
 }

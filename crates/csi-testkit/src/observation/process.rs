@@ -194,7 +194,8 @@ impl<'a> DriverStarter<'a> {
                 }
                 return Ok(Err(format!("{status}{}", self.output_for_message(&instance))));
             }
-            let channel = Channel::new(socket.clone(), &ConnectOptions::default());
+            let options = ConnectOptions { timeout: self.timeout, ..ConnectOptions::default() };
+            let channel = Channel::new(socket.clone(), &options);
             match channel.connect().await {
                 Ok(()) => {
                     instance.connections.push(channel);

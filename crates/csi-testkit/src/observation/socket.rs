@@ -155,7 +155,7 @@ pub(super) async fn observe(
         socket.call_during_other_calls(&mut client).await;
     }
     if socket.info.first().is_ok() {
-        socket.try_authorities(endpoint).await;
+        socket.try_authorities(target).await;
     }
     Ok(socket)
 }
@@ -230,7 +230,7 @@ impl Socket {
 
     /// Calls GetPluginInfo with the socket's path as `:authority`, once plain and once
     /// percent-encoded.
-    async fn try_authorities(&mut self, endpoint: &Endpoint) {
+    async fn try_authorities(&mut self, CallTarget { endpoint, timeout }: CallTarget<'_>) {
         for (record, authority) in [
             (&mut self.path_authority, Authority::Path),
             (&mut self.encoded_authority, Authority::EncodedPath),
@@ -238,10 +238,12 @@ impl Socket {
             let options = ConnectOptions { authority, ..ConnectOptions::default() };
             let mut client = IdentityClient::new(Channel::new(endpoint.clone(), &options));
             let started = Instant::now();
-            let response = client.get_plugin_info(GetPluginInfoRequest {}).await;
-            let result = response
-                .map(tonic::Response::into_inner)
-                .map_err(|status| Failure::Lost(status.message().to_owned()));
+            let call = client.get_plugin_info(GetPluginInfoRequest {});
+            let result = match tokio::time::timeout(timeout, call).await {
+                Ok(Ok(response)) => Ok(response.into_inner()),
+                Ok(Err(status)) => Err(Failure::Lost(status.message().to_owned())),
+                Err(_elapsed) => Err(Failure::TimedOut(timeout)),
+            };
             record.calls.push(Call { result, took: started.elapsed() });
         }
     }
