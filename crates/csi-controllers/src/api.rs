@@ -17,7 +17,6 @@ pub(crate) mod pagination;
 pub(crate) mod parse;
 pub(crate) mod pvc_conditions;
 pub(crate) mod quantity;
-pub(crate) mod single_line;
 pub(crate) mod snapshot_types;
 pub(crate) mod watch;
 pub(crate) mod watch_index;

@@ -23,7 +23,7 @@ mod pv_finalizer;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use csi_identity::ControllerCapability;
+use csi_identity::{ControllerCapability, printable_line};
 use csi_proto::csi::v1::ControllerPublishVolumeRequest;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
@@ -44,7 +44,6 @@ use crate::api::event_cause::FailureCause;
 use crate::api::metadata::change_finalizer;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::single_line::to_single_line;
 use crate::api::well_known_names::sanitize_name;
 use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
@@ -207,7 +206,7 @@ impl Reconciler for AttachmentReconciler {
             _ => None,
         };
         let volume_error = json!({
-            "message": to_single_line(&error.to_string()),
+            "message": printable_line(&error.to_string()),
             "time": Time(Timestamp::now()),
             "errorCode": error_code,
         });

@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::identity::service::FAULTS_KEY;
 use crate::metrics::{Counted, Metrics};
-use crate::text::one_line;
+use crate::text::{one_line, printable_line};
 
 /// The `user-agent` of this client's GetInfo calls. The registration service of this crate uses the
 /// value to tell these calls apart from calls of the kubelet.
@@ -58,15 +58,15 @@ pub enum CallError {
     #[error("no answer within {}", humantime::format_duration(*.0))]
     Timeout(Duration),
     /// The connection broke, or the server reset the call, before the driver responded.
-    #[error("no answer: {0}")]
+    #[error("no answer: {}", printable_line(.0))]
     Lost(String),
-    /// The driver returned an error.
-    #[error("{}: {}", code_name(.0.code()), .0.message())]
+    /// The driver returned an error. `Display` escapes and shortens the driver's message.
+    #[error("{}: {}", code_name(.0.code()), printable_line(.0.message()))]
     Status(Status),
 }
 
 impl Client {
-    /// Creates a client that waits at most `timeout` for each call.
+    /// Creates a client that waits at most `timeout` for each call, including its connection.
     pub fn new(endpoint: Endpoint, timeout: Duration) -> Self {
         Self::with_channel(Channel::new(endpoint, &ConnectOptions::default()), timeout)
     }

@@ -171,7 +171,7 @@ pub use storage::locks::{Lock, Locks};
 pub use storage::managed_service::{ControllerCapability, NO_CAPACITY, NodeCapability};
 pub use storage::mounts::{Mount, Mounts};
 pub use storage::node_info::{check_label, check_label_syntax, check_node, reserved_labels};
-pub use text::printable;
+pub use text::{printable, printable_line};
 pub use timeout::run_with_timeout;
 pub use tokio;
 pub use tonic;

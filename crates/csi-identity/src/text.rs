@@ -1,7 +1,11 @@
 //! Makes untrusted text safe for terminals, log lines and gRPC statuses.
 
-/// The maximum length of the text that [`one_line`] returns, in bytes.
+/// The maximum length of a line, in bytes. It is also the API server's limit for the message of an
+/// Event, and some gRPC clients reject longer statuses.
 const MAX_LINE_LEN: usize = 1024;
+
+/// The text that replaces the middle of a long line.
+const OMISSION_MARK: &str = " [...] ";
 
 /// Escapes control characters, so that text from a driver cannot add lines or send commands to a
 /// terminal.
@@ -20,11 +24,49 @@ pub fn printable(text: &str) -> String {
     escaped
 }
 
-/// Joins the lines of a text and truncates the result, so that the text fits into a gRPC status and
-/// a log line. Some gRPC clients reject long statuses.
+/// Escapes a text like [`printable`], and shortens it to 1,024 bytes for a log line, an event or a
+/// status.
+///
+/// The middle of the text is removed, because an error message has its subject at the start and its
+/// cause at the end.
+#[doc(hidden)]
+pub fn printable_line(text: &str) -> String {
+    let line = printable(text);
+    if line.len() <= MAX_LINE_LEN {
+        return line;
+    }
+    let half = (MAX_LINE_LEN - OMISSION_MARK.len()) / 2;
+    let head_end = line.floor_char_boundary(half);
+    let tail_start = line.ceil_char_boundary(line.len() - half);
+    [&line[..head_end], OMISSION_MARK, &line[tail_start..]].concat()
+}
+
+/// Returns a [`printable_line`] in which each run of whitespace, such as a line break, is one space.
 pub(crate) fn one_line(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
-    let mut line = words.join(" ");
-    line.truncate(line.floor_char_boundary(MAX_LINE_LEN));
-    line
+    printable_line(&words.join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_printable_line_has_escaped_control_characters_and_lacks_the_middle_of_a_long_text() {
+        assert_eq!(printable_line("a\nb\u{1b}[0m ä"), r"a\nb\u{1b}[0m ä");
+        assert_eq!(one_line("a\n  b\u{1b}[0m"), r"a b\u{1b}[0m");
+        let line = printable_line(&format!("StorageClass {} does not exist", "x".repeat(60_000)));
+        assert!(line.starts_with("StorageClass x") && line.ends_with("x does not exist"));
+    }
+
+    proptest! {
+        #[test]
+        fn any_printable_line_has_at_most_1024_bytes_and_no_control_characters(text in "(?s).{0,1500}") {
+            let line = printable_line(&text);
+            prop_assert!(line.len() <= MAX_LINE_LEN && !line.contains(char::is_control));
+            prop_assert_eq!(printable_line(&line), line);
+        }
+    }
 }

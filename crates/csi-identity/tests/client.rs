@@ -70,3 +70,37 @@ async fn client_returns_different_errors_for_grpc_failure_missing_socket_timeout
     let error = call.await.unwrap().unwrap_err();
     assert!(matches!(error, CallError::Lost(_)), "{error:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_timeout_of_a_client_is_the_only_limit_for_a_driver_that_is_slow_to_accept() {
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
+    let _listener = Listener::bind(&endpoint, &Default::default()).unwrap();
+    let error = Client::new(endpoint, Duration::from_secs(20)).probe().await.unwrap_err();
+    assert_eq!(error.to_string(), "no answer within 20s");
+}
+
+/// A Node service whose NodeGetInfo fails with this message.
+struct FailingNodeService(String);
+
+#[tonic::async_trait]
+impl Node for FailingNodeService {
+    async fn node_get_info(
+        &self,
+        _: Request<NodeGetInfoRequest>,
+    ) -> Result<Response<NodeGetInfoResponse>, Status> {
+        Err(Status::failed_precondition(&self.0))
+    }
+}
+
+#[tokio::test]
+async fn a_long_error_of_a_driver_is_a_response_and_is_shown_as_one_short_line() {
+    let page = "<p>Bad gateway</p>\n".repeat(20_000);
+    let message = format!("login failed\n\u{1b}[2J{page}: wrong password");
+    let plugin = RunningPlugin::start(new_plugin().node(FailingNodeService(message.clone())));
+    let error = plugin.client.node_info().await.unwrap_err();
+    assert!(matches!(&error, CallError::Status(status) if status.message() == message), "{error}");
+    let line = error.to_string();
+    assert!(line.starts_with(r"FAILED_PRECONDITION: login failed\n\u{1b}[2J<p>"), "{line}");
+    assert!(line.ends_with(": wrong password") && line.len() < 1100, "{line}");
+}

@@ -4,13 +4,12 @@
 use std::error::Error as StdError;
 use std::iter::successors;
 
-use csi_identity::code_name;
+use csi_identity::{code_name, printable_line};
 use kube::core::Status;
 use tonic::Code;
 
 use crate::api::event_cause::FailureCause;
 use crate::api::missing_api::is_missing_api;
-use crate::api::single_line::to_single_line;
 
 /// The reason why a controller could not finish reconciling an object. The variant decides when the
 /// controller retries, and whether the user sees the error.
@@ -32,7 +31,7 @@ pub(crate) enum ReconcileError {
     NotDue,
     /// The API server is unreachable or overloaded. The controller retries at a short, fixed
     /// interval for as long as the outage lasts.
-    #[error("{}", to_single_line(.0))]
+    #[error("{}", printable_line(.0))]
     ApiServerUnavailable(String),
     /// The controller's operation on the object, such as taking a snapshot, is still in progress,
     /// and nothing is wrong. The controller checks again after a backoff, without a warning.
@@ -40,24 +39,24 @@ pub(crate) enum ReconcileError {
     Pending(&'static str),
     /// Reconciling the object has failed with this message. The controller reports the error, and
     /// retries after a backoff.
-    #[error("{}", to_single_line(.0))]
+    #[error("{}", printable_line(.0))]
     Failed(String),
     /// The object cannot be reconciled because another object, such as its StorageClass, is missing
     /// or not ready. The controller reports the error, and retries after a backoff. The warning
     /// event includes the [`FailureCause`], which `csi-identity status` reads.
-    #[error("{}", to_single_line(.1))]
+    #[error("{}", printable_line(.1))]
     Blocked(FailureCause, String),
     /// The controller lacks an RBAC permission. The controller reports the error, and retries after
     /// a backoff.
-    #[error("API server: {}", to_single_line(.0))]
+    #[error("API server: {}", printable_line(.0))]
     Forbidden(String),
     /// The cluster is too old for an API, or lacks the API's CRD. The controller reports the error,
     /// and retries after a backoff.
-    #[error("{}", to_single_line(.0))]
+    #[error("{}", printable_line(.0))]
     MissingApi(String),
     /// A call to the driver has failed with this gRPC code and message. The controller reports the
     /// error, and retries after a backoff.
-    #[error("{}: {}", code_name(*.0), to_single_line(.1))]
+    #[error("{}: {}", code_name(*.0), printable_line(.1))]
     Driver(Code, String),
 }
 

@@ -12,6 +12,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use csi_identity::printable_line;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -25,7 +26,6 @@ use tokio::time::sleep;
 use crate::api::error::ReconcileError;
 use crate::api::event_cause::{self, FailureCause};
 use crate::api::objects::Api;
-use crate::api::single_line::to_single_line;
 
 /// The API server's limit for the length of an Event's name.
 const MAX_EVENT_NAME_BYTES: usize = 253;
@@ -150,7 +150,7 @@ impl EventRecorder {
             kind = involved_object.kind,
             object = involved_object.name,
             "possible leak: {}",
-            to_single_line(message)
+            printable_line(message)
         );
         let key = hash((&involved_object.uid, message));
         self.queue_warning(
@@ -193,7 +193,7 @@ impl QueuedEvent {
             event_type,
             cause,
             reason,
-            message: to_single_line(message),
+            message: printable_line(message),
             time: Time(Timestamp::now()),
         }
     }
@@ -245,7 +245,7 @@ impl EventWriter {
                 // missing then.
                 ReconcileError::Forbidden(message) if !message.contains("being terminated") => {
                     let warn =
-                        || tracing::warn!("cannot write events: {}", to_single_line(&message));
+                        || tracing::warn!("cannot write events: {}", printable_line(&message));
                     return self.forbidden_warning.call_once(warn);
                 }
                 error => return tracing::debug!(event.reason, "cannot write an event: {error}"),

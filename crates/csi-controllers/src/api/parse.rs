@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use csi_identity::printable_line;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::Resource;
 use serde::Deserialize;
@@ -13,7 +14,6 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::api::managed_fields::WithoutManagedFields;
-use crate::api::single_line::to_single_line;
 
 /// One page of the response to a list request.
 pub(crate) struct ListPage<K> {
@@ -25,7 +25,7 @@ pub(crate) struct ListPage<K> {
 /// An object that the API server has accepted, but that our types cannot represent. An example is
 /// an object with a date at the end of the year 9999.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot parse {} at or after its field {field:?}", to_single_line(&self.full_name()))]
+#[error("cannot parse {} at or after its field {field:?}", printable_line(&self.full_name()))]
 pub(crate) struct UnparsableObject {
     pub(crate) metadata: MinimalMetadata,
     /// The name of the last JSON field that was read before the parse error.

@@ -11,6 +11,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
+use csi_identity::printable_line;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -27,7 +28,6 @@ use crate::api::health_report::{
     HealthReport, Outage, Pause,
 };
 use crate::api::objects::Api;
-use crate::api::single_line::to_single_line;
 use crate::config::resolved::{DeploymentMode, ResolvedConfig};
 use crate::runtime::driver_client::DriverClient;
 use crate::runtime::driver_watch::DriverWatch;
@@ -167,7 +167,7 @@ impl HealthReporter<'_> {
             instance: self.instance_name(),
             controllers,
             since,
-            reason: to_single_line(reason),
+            reason: printable_line(reason),
         })
     }
 
@@ -235,7 +235,7 @@ impl HealthReporter<'_> {
                 ..ObjectReference::default()
             },
             last_timestamp: now.clone(),
-            message: Some(to_single_line(&report.to_string())),
+            message: Some(printable_line(&report.to_string())),
             reason: Some(HEALTH_EVENT_REASON.to_owned()),
             source: Some(EventSource { component: Some(driver), host: Some(instance_name) }),
             type_: Some(if report.is_empty() { "Normal" } else { "Warning" }.to_owned()),

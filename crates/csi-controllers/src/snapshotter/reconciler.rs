@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::OnceLock;
 
-use csi_identity::ControllerCapability;
+use csi_identity::{ControllerCapability, printable_line};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -31,7 +31,6 @@ use crate::api::error::ReconcileError;
 use crate::api::metadata::set_custom_resource_finalizer;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::single_line::to_single_line;
 use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
 use crate::runtime::call_tracking::{set_call_copies_data, set_call_namespace};
 use crate::runtime::context::ControllerContext;
@@ -101,7 +100,7 @@ impl Reconciler for SnapshotReconciler {
         self.context.events.emit_warning(content_ref, reason, error);
         if matches!(step, "create" | "check") {
             let status_error = json!({
-                "message": to_single_line(&error.to_string()),
+                "message": printable_line(&error.to_string()),
                 "time": Time(Timestamp::now()),
             });
             // A failure of this write is ignored, because the event has already reported the error.

@@ -28,6 +28,7 @@ use tonic::{Code, Request, Response, Status};
 use super::request_checks::{RequestField, check_required_fields};
 use crate::code_name;
 use crate::storage::locks::{Lock, Locks};
+use crate::text::one_line;
 
 /// The gRPC metadata key under which a GetCapacity response explains, as UTF-8 text, why the
 /// StorageClass cannot have volumes in the requested topology. The provisioner of `csi-controllers`
@@ -335,7 +336,8 @@ fn log_call(call: &str, volumes: &str, took: Duration, error: Option<&Status>) {
         // UNIMPLEMENTED is no reason for a warning, because drivers may omit optional methods.
         Some(error) if error.code() != Code::Unimplemented => {
             let code = code_name(error.code());
-            tracing::warn!(call, volumes, ?took, code, error = error.message(), "call failed");
+            let error = one_line(error.message());
+            tracing::warn!(call, volumes, ?took, code, error, "call failed");
         }
         None if !volumes.is_empty() => {
             tracing::info!(call, volumes, ?took, code = "OK", "call finished");
