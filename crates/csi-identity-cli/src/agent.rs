@@ -56,13 +56,18 @@ pub(crate) struct AgentCommand {
     pub(crate) metrics_address: Option<String>,
     #[command(flatten)]
     pub(crate) controllers: ControllerFlags,
+    // This is set if the binary was started under the name of node-driver-registrar.
+    #[arg(skip)]
+    pub(crate) replaces_upstream_registrar: bool,
 }
 
 impl AgentCommand {
     /// Runs `csi-identity agent`, which registers the driver, reports its health and runs the
     /// controllers, until a signal or an error stops the command.
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let Self { endpoint, config, options, controllers: flags, .. } = self;
+        let Self {
+            endpoint, config, options, controllers: flags, replaces_upstream_registrar, ..
+        } = self;
         // Conflicting flags are reported before any file is read or any socket is bound.
         flags.resolve_mode()?;
         let config = match config {
@@ -78,7 +83,10 @@ impl AgentCommand {
             !options.is_idle() || !initial_flags.is_idle(),
             "nothing to do: add --register, --http-endpoint or both"
         );
-        let agent = csi_identity::Agent::bind(endpoint.clone(), options.clone()).await?;
+        let mut agent = csi_identity::Agent::bind(endpoint.clone(), options.clone()).await?;
+        if replaces_upstream_registrar {
+            agent = agent.imitate_node_driver_registrar();
+        }
         let mut watcher = match config {
             Some(config) => Some(config.apply_and_watch(&agent)?),
             None => None,

@@ -52,6 +52,7 @@ pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Opti
     let mut cli = crate::parse_args(agent_args);
     if let Command::Agent(agent) = &mut cli.command {
         agent.options.healthz_of_registration = job == Job::Registrar;
+        agent.replaces_upstream_registrar = job == Job::Registrar;
     }
     Some(Cli { sidecar: translation, ..cli })
 }

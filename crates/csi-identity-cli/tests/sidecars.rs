@@ -5,6 +5,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::thread;
 
+use csi_testkit::{FakePlugin, Fault};
+use rustix::process::Signal;
+
 use crate::cli_process::{CliProcess, HttpResponse, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
@@ -176,12 +179,81 @@ fn the_kubelet_refuses_a_driver_with_a_reserved_topology_label_unless_the_node_a
     let _driver = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
     let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
     let registrar = start_sidecar(REGISTRAR, &flags);
+    wait_for(|| registrar.stderr().contains(&format!("a kubelet may not add the label {label}")));
     node.start_kubelet("").wait_for_event("refused", 1);
-    assert!(registrar.stderr().contains(&format!("a kubelet may not add the label {label}")));
+    assert_eq!(registrar.wait().code, 1);
+    let _registrar = start_sidecar(REGISTRAR, &flags);
     node.start_kubelet(&format!("--node-label {label}")).wait_for_event("registered", 1);
     let explanation = run_cli(&format!("explain -e {}", node.socket()));
     assert!(explanation.stdout.contains(label), "{explanation:?}");
     run_cli(&format!("verify -e {}", node.socket())).assert_exit(0, &["CSI-ID-093"]);
+}
+
+/// Starts our node-driver-registrar for the driver of a node.
+fn start_registrar(node: &TestNode) -> CliProcess {
+    let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
+    start_sidecar(REGISTRAR, &format!("{flags} --http-endpoint=127.0.0.1:PORT"))
+}
+
+#[test]
+fn the_registrar_sidecar_exits_if_the_kubelet_refuses_a_driver_without_node_info() {
+    let node = TestNode::new();
+    let _driver = node.start_driver_with("");
+    let registrar = start_registrar(&node);
+    let _kubelet = node.start_kubelet_for(&registrar, "");
+    let output = registrar.wait();
+    assert!(output.code == 1 && output.stderr.contains("kubelet refused"), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_registrar_sidecar_exits_if_the_driver_returns_no_name() {
+    for (fault, expected) in [(Fault::NoIdentity, "UNIMPLEMENTED"), (Fault::EmptyName, "name")] {
+        let node = TestNode::new();
+        let _driver = FakePlugin::start(&node.socket().parse().unwrap(), &[fault]).unwrap();
+        let output = start_registrar(&node).wait();
+        assert!(output.code == 1 && output.stderr.contains(expected), "{output:?}");
+    }
+}
+
+#[test]
+fn the_registrar_sidecar_exits_if_it_cannot_create_its_socket_unless_another_registrar_has_it() {
+    let node = TestNode::new();
+    let _driver = node.start_driver();
+    let old_registrar = start_registrar(&node);
+    wait_for_registration_state(&old_registrar, "waiting_for_kubelet");
+    let new_registrar = start_registrar(&node);
+    wait_for_registration_state(&new_registrar, "blocked");
+    old_registrar.stop();
+    wait_for_registration_state(&new_registrar, "waiting_for_kubelet");
+    new_registrar.stop();
+
+    fs::write(node.registration_socket(), "").unwrap();
+    let output = start_registrar(&node).wait();
+    assert!(output.code == 1 && output.stderr.contains("is not a socket"), "{output:?}");
+}
+
+#[test]
+fn the_registrar_sidecar_keeps_the_registration_if_a_restarted_driver_has_another_topology() {
+    let node = TestNode::new();
+    let driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=a");
+    let registrar = start_registrar(&node);
+    let kubelet = node.start_kubelet_for(&registrar, "");
+    wait_for_registration_state(&registrar, "registered");
+    driver.stop();
+    wait_for(|| registrar.http_get("/registrationz").body != "registered");
+    let _driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=b");
+    wait_for(|| registrar.http_get("/registrationz").body == "registered");
+    assert_eq!(kubelet.events("GetInfo").len(), 1);
+}
+
+#[test]
+fn livenessprobe_waits_for_a_paused_driver_until_the_probe_timeout() {
+    let node = TestNode::new();
+    let driver = node.start_driver();
+    driver.signal(Signal::STOP);
+    let flags = format!("--csi-address={} --probe-timeout=2s --health-port=PORT", node.socket());
+    let response = start_sidecar(LIVENESSPROBE, &flags).http_get("/healthz");
+    assert_eq!(response, HttpResponse { status: 500, body: "no answer within 2s".into() });
 }
 
 #[test]

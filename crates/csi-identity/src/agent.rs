@@ -117,6 +117,17 @@ impl Agent {
         self
     }
 
+    /// Makes the agent stop with an error where node-driver-registrar exits: if the kubelet refuses
+    /// the driver, if the driver returns no valid name, or if the registration socket cannot be
+    /// created. The agent still waits for a driver that does not listen yet.
+    #[doc(hidden)]
+    pub fn imitate_node_driver_registrar(mut self) -> Self {
+        if let Some(registrar) = &mut self.registrar {
+            registrar.imitate_upstream();
+        }
+        self
+    }
+
     /// Returns the address of the HTTP server, or `None` if there is no server.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.listeners.first()?.local_addr().ok()

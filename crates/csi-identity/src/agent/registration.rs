@@ -152,8 +152,8 @@ impl AgentStatus {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct DriverDetails {
     pub(crate) name: PluginName,
-    /// The driver's NodeGetInfo response, or `None` if NodeGetInfo was so slow that the
-    /// registration started without its result.
+    /// The driver's NodeGetInfo response, or `None` if the registration does not depend on it,
+    /// for example because the call was slow.
     pub(crate) node: Option<NodeGetInfoResponse>,
 }
 

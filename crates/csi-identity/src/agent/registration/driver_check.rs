@@ -9,14 +9,18 @@
 //! the kubelet decides. To *offer* a driver to the kubelet means to create its registration socket.
 //! An invalid driver is never offered, because kubelets before 1.36 do not retry a failed
 //! registration.
+//!
+//! Under the name of node-driver-registrar, the check imitates that sidecar, whose exit is all that
+//! shows a failed registration to a rolling update. GetPluginInfo is called only once,
+//! and an error, a timeout or an invalid name ends the check. The driver is then offered at once, and
+//! only the kubelet judges NodeGetInfo.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csi_proto::csi::v1::NodeGetInfoResponse;
+use csi_proto::csi::v1::{GetPluginInfoResponse, NodeGetInfoResponse};
 use grpc_socket::{Channel, ConnectOptions, Endpoint, PathWatch};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -26,7 +30,7 @@ use super::{DriverDetails, DriverError};
 use crate::agent::prober::Prober;
 use crate::backoff::{FileId, file_id};
 use crate::storage::node_info::topology_warnings;
-use crate::{Backoff, CallError, Client, PluginInfo, PluginName, check_node};
+use crate::{Backoff, CallError, Client, InvalidValue, PluginInfo, PluginName, check_node};
 
 /// The minimum timeout of NodeGetInfo. The kubelet waits equally long for this call.
 const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,6 +45,10 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// calls, and Helm charts restart a registrar that has no socket, so the calls must not delay the
 /// registration for long.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(2);
+
+/// How long node-driver-registrar waits for its connection, before the timeout of GetPluginInfo
+/// starts.
+const UPSTREAM_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The channel that tells the registrar the driver's name and node information, or the reason why
 /// the driver cannot be registered.
@@ -57,8 +65,11 @@ struct CheckProgress {
     /// `ready: false`.
     is_starting: bool,
     /// Whether the registration with the kubelet has already been started while the driver is still
-    /// being validated, because a call to the driver was slow.
+    /// being validated, for example because a call to the driver was slow.
     is_offered: bool,
+    /// The driver's name with its first GetPluginInfo response, which a check that imitates
+    /// node-driver-registrar keeps.
+    kept_info: Option<(PluginName, GetPluginInfoResponse)>,
 }
 
 impl CheckProgress {
@@ -79,11 +90,15 @@ impl CheckProgress {
                 return result;
             }
             tracing::warn!("{method} is slow; registering the driver without its result");
-            self.is_offered = true;
-            let details = DriverDetails { name: name.clone(), node: None };
-            let _ = self.results.send(Ok(details)).await;
+            self.offer(name).await;
         }
         call.await
+    }
+
+    /// Starts the registration with the kubelet, without the driver's node information.
+    async fn offer(&mut self, name: &PluginName) {
+        self.is_offered = true;
+        let _ = self.results.send(Ok(DriverDetails { name: name.clone(), node: None })).await;
     }
 }
 
@@ -100,6 +115,22 @@ pub(super) struct DriverCheck {
     /// The driver's socket, at the path that the kubelet uses on the host.
     pub(super) host_path: Endpoint,
     pub(super) prober: Arc<Prober>,
+    /// Whether the registration behaves like node-driver-registrar, and stops instead of retrying.
+    pub(super) imitates_upstream: bool,
+}
+
+/// The reason why one attempt to validate a driver has failed.
+enum CheckError {
+    /// The attempt is repeated.
+    Retry(DriverError),
+    /// The registration stops, as node-driver-registrar would.
+    Stop(InvalidValue),
+}
+
+impl From<DriverError> for CheckError {
+    fn from(error: DriverError) -> Self {
+        Self::Retry(error)
+    }
 }
 
 /// The name, node information, version and warnings of a driver that has passed the validation
@@ -127,13 +158,20 @@ impl DriverCheck {
     /// Checks whether the driver can be registered with the kubelet, and sends each result to
     /// `results`. Checks again whenever the driver's CSI socket is replaced, the connection is
     /// lost, or the previous check has failed.
-    pub(super) async fn check_repeatedly(self, results: ResultSender) -> Infallible {
+    ///
+    /// Returns only if node-driver-registrar would exit, and this check imitates that sidecar.
+    pub(super) async fn check_repeatedly(self, results: ResultSender) -> InvalidValue {
         let path = self.endpoint.path();
         let mut watch = PathWatch::new(path);
         let mut retry_delay = MIN_RETRY_DELAY;
         let mut logged_report = None;
-        let mut progress =
-            CheckProgress { results, first_response: None, is_starting: false, is_offered: false };
+        let mut progress = CheckProgress {
+            results,
+            first_response: None,
+            is_starting: false,
+            is_offered: false,
+            kept_info: None,
+        };
         loop {
             let socket_id = file_id(path);
             let check_and_wait = async {
@@ -141,15 +179,18 @@ impl DriverCheck {
                 // that hangs.
                 let channel = Channel::new(self.endpoint.clone(), &ConnectOptions::default());
                 let started_at = Instant::now();
-                let result = self.check_once(&channel, &mut progress).await;
-                let result = result.map(|report| {
-                    let details = report.details.clone();
-                    if logged_report.as_ref() != Some(&report) {
-                        report.log();
-                        logged_report = Some(report);
+                let result = match self.check_once(&channel, &mut progress).await {
+                    Ok(report) => {
+                        let details = report.details.clone();
+                        if logged_report.as_ref() != Some(&report) {
+                            report.log();
+                            logged_report = Some(report);
+                        }
+                        Ok(details)
                     }
-                    details
-                });
+                    Err(CheckError::Retry(error)) => Err(error),
+                    Err(CheckError::Stop(error)) => return Err(error),
+                };
                 let _ = progress.results.send(result.clone()).await;
                 match result {
                     Ok(_) => {
@@ -165,9 +206,14 @@ impl DriverCheck {
                         retry_delay *= 2;
                     }
                 }
+                Ok(())
             };
             tokio::select! {
-                () = check_and_wait => {}
+                result = check_and_wait => {
+                    if let Err(error) = result {
+                        return error;
+                    }
+                }
                 () = wait_until_replaced(&mut watch, path, socket_id) => retry_delay = MIN_RETRY_DELAY,
             }
         }
@@ -197,15 +243,12 @@ impl DriverCheck {
         &self,
         channel: &Channel,
         progress: &mut CheckProgress,
-    ) -> Result<DriverReport, DriverError> {
+    ) -> Result<DriverReport, CheckError> {
         progress.is_starting = false;
         progress.is_offered = false;
         let metrics = &self.prober.metrics;
         let client = Client::with_channel(channel.clone(), self.timeout).count_in(metrics);
-        let info =
-            client.plugin_info().await.map_err(|error| to_driver_error("GetPluginInfo", &error))?;
-        let name = info.name.parse::<PluginName>();
-        let name = name.map_err(|error| DriverError::Invalid(error.to_string()))?;
+        let (name, info) = self.check_plugin_info(channel, progress).await?;
         metrics.set_plugin(&info);
         progress.first_response.get_or_insert_with(Instant::now);
         let mut warnings = match PluginInfo::new(name.clone(), &info.vendor_version) {
@@ -221,6 +264,40 @@ impl DriverCheck {
 
         let details = DriverDetails { name, node };
         Ok(DriverReport { details, version: info.vendor_version, warnings })
+    }
+
+    /// Calls GetPluginInfo, and returns the driver's validated name with the response.
+    async fn check_plugin_info(
+        &self,
+        channel: &Channel,
+        progress: &mut CheckProgress,
+    ) -> Result<(PluginName, GetPluginInfoResponse), CheckError> {
+        if let Some(kept_info) = &progress.kept_info {
+            return Ok(kept_info.clone());
+        }
+        let mut timeout = self.timeout;
+        if self.imitates_upstream {
+            timeout = timeout.saturating_add(UPSTREAM_CONNECT_TIMEOUT);
+        }
+        let client = Client::with_channel(channel.clone(), timeout).count_in(&self.prober.metrics);
+        let info = match client.plugin_info().await {
+            Ok(info) => info,
+            Err(error @ (CallError::Status(_) | CallError::Timeout(_)))
+                if self.imitates_upstream =>
+            {
+                let result = error.to_string();
+                let error = InvalidValue::new("result of GetPluginInfo", &result, "a driver name");
+                return Err(CheckError::Stop(error));
+            }
+            Err(error) => return Err(to_driver_error("GetPluginInfo", &error).into()),
+        };
+        let name = info.name.parse::<PluginName>();
+        if self.imitates_upstream {
+            let name = name.map_err(CheckError::Stop)?;
+            progress.offer(&name).await;
+            return Ok(progress.kept_info.insert((name, info)).clone());
+        }
+        Ok((name.map_err(|error| DriverError::Invalid(error.to_string()))?, info))
     }
 
     /// Calls GetPluginCapabilities. A failed call only adds a warning, unless the client cannot
@@ -286,6 +363,9 @@ impl DriverCheck {
     /// Calls NodeGetInfo, and returns the validated response. An invalid response is an error. But
     /// if the registration has already started because a call was slow, an invalid response only
     /// adds a warning and gives `None`.
+    ///
+    /// A check that imitates node-driver-registrar only warns, and always gives `None`. A changed
+    /// response then cannot start a new registration, which the kubelet might refuse.
     async fn check_node_info(
         &self,
         channel: &Channel,
@@ -298,10 +378,10 @@ impl DriverCheck {
         match progress.offer_if_slow(name, "NodeGetInfo", SLOW_CALL_THRESHOLD, call).await {
             Ok(node) => {
                 warnings.extend(topology_warnings(&node));
-                Ok(Some(node))
+                Ok(if self.imitates_upstream { None } else { Some(node) })
             }
-            // The kubelet is already making its own NodeGetInfo call, so the kubelet decides.
-            Err(DriverError::Invalid(reason)) if progress.is_offered => {
+            // The kubelet makes its own NodeGetInfo call, so the kubelet decides.
+            Err(DriverError::Invalid(reason)) if progress.is_offered || self.imitates_upstream => {
                 warnings.push(reason);
                 Ok(None)
             }
@@ -405,6 +485,7 @@ mod tests {
                 timeout: Duration::from_secs(1),
                 host_path: host_path.parse().unwrap(),
                 prober: Arc::default(),
+                imitates_upstream: false,
             };
             let warnings = check.path_warnings(&name).concat();
             assert_eq!(warnings.is_empty(), expected.is_empty(), "{warnings}");

@@ -33,7 +33,7 @@ use super::{
 use crate::agent::options::DEFAULT_READINESS_WAIT;
 use crate::agent::prober::Prober;
 use crate::client::is_sent_by_csi_identity;
-use crate::{AgentOptions, Error, PluginName};
+use crate::{AgentOptions, Error, InvalidValue, PluginName};
 
 /// Registers a driver with the kubelet, and keeps the driver registered.
 #[derive(Debug)]
@@ -83,6 +83,7 @@ impl Registrar {
                 timeout: options.timeout,
                 host_path,
                 prober,
+                imitates_upstream: false,
             },
             monitor_status,
             status: watch::Sender::new(registration.status().clone()),
@@ -96,6 +97,13 @@ impl Registrar {
     /// `--register-when` overrides the time.
     pub(crate) fn wait_for_readiness(&mut self, timeout: Duration) {
         self.driver_check.readiness_wait = self.options.readiness_wait(timeout);
+    }
+
+    /// Makes the registrar stop with an error wherever node-driver-registrar exits because the
+    /// registration has failed.
+    pub(crate) fn imitate_upstream(&mut self) {
+        self.driver_check.imitates_upstream = true;
+        self.options.exit_on_refusal = true;
     }
 
     pub(crate) fn status(&self) -> watch::Receiver<AgentStatus> {
@@ -121,7 +129,7 @@ impl Registrar {
             let mut pending_reply = None;
             let event = tokio::select! {
                 () = &mut shutdown => return Ok(()),
-                never = &mut driver_checks => match never {},
+                error = &mut driver_checks => return Err(error.into()),
                 Some(result) = driver_results.recv() => RegistrationEvent::Driver(result),
                 Some(pending_call) = kubelet_calls.recv() => {
                     pending_reply = Some(pending_call.reply);
@@ -168,6 +176,7 @@ impl Registrar {
     ///
     /// Returns `None` if no socket should exist, or if the creation has failed and will be retried.
     /// Returns an error if the registration directory was deleted, because a retry cannot help.
+    /// A registrar that imitates node-driver-registrar retries only if the socket is in use.
     fn create_socket(
         &mut self,
         calls: &mpsc::Sender<PendingCall>,
@@ -180,13 +189,20 @@ impl Registrar {
             Ok(listener) => listener,
             Err(_) if is_deleted_directory(directory) => {
                 let error = Error::RegistryRemoved(directory.clone());
-                let event = RegistrationEvent::SocketBlocked(error.to_string());
-                self.registration.handle(event, Instant::now());
+                self.block(error.to_string());
                 return Err(error);
             }
-            Err(reason) => {
-                self.registration.handle(RegistrationEvent::SocketBlocked(reason), Instant::now());
+            Err(Error::Bind(BindError::InUse { .. })) => {
+                let path = directory.join(registration_socket_name(driver_name));
+                let path = path.display();
+                self.block(format!(
+                    "another registrar is using unix://{path}; taking over when it exits"
+                ));
                 return Ok(None);
+            }
+            Err(error) => {
+                self.block(error.to_string());
+                return if self.driver_check.imitates_upstream { Err(error) } else { Ok(None) };
             }
         };
         let service = KubeletService {
@@ -203,6 +219,11 @@ impl Registrar {
         let socket = RegistrationSocket::serve(number, listener, service);
         self.registration.handle(RegistrationEvent::SocketCreated, Instant::now());
         Ok(Some(socket))
+    }
+
+    /// Tells the state machine why the registration socket cannot be created.
+    fn block(&mut self, reason: String) {
+        self.registration.handle(RegistrationEvent::SocketBlocked(reason), Instant::now());
     }
 
     /// Writes the registration status to the state file, and sends the status to all receivers.
@@ -258,19 +279,14 @@ fn is_deleted_directory(directory: &Path) -> bool {
     fs::metadata(directory).is_ok_and(|metadata| metadata.nlink() == 0)
 }
 
-/// Binds the driver's registration socket in `directory`. The error is a human-readable reason.
-fn bind_registration_socket(
-    directory: &Path,
-    driver_name: &PluginName,
-) -> Result<Listener, String> {
-    let endpoint = Endpoint::from_path(directory.join(registration_socket_name(driver_name)))
-        .map_err(|error| error.to_string())?;
-    Listener::bind_watched(&endpoint, &BindOptions::default()).map_err(|error| match error {
-        BindError::InUse { .. } => {
-            format!("another registrar is using {endpoint}; taking over when it exits")
-        }
-        error => error.to_string(),
-    })
+/// Binds the driver's registration socket in `directory`.
+fn bind_registration_socket(directory: &Path, driver_name: &PluginName) -> Result<Listener, Error> {
+    let path = directory.join(registration_socket_name(driver_name));
+    let endpoint = Endpoint::from_path(&path).map_err(|_| {
+        let expected = "an absolute path of at most 107 bytes";
+        InvalidValue::new("registration socket", &path.to_string_lossy(), expected)
+    })?;
+    Ok(Listener::bind_watched(&endpoint, &BindOptions::default())?)
 }
 
 /// Runs the server of the registration socket until the socket file is deleted or the server fails,
