@@ -1,6 +1,7 @@
 //! Tests of the agent with drivers whose calls are slow or fail, as calls to a storage array can.
 
 use std::future::pending;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ enum Behaviour {
     SucceedsAfter(Duration),
     /// The method immediately returns INTERNAL.
     Fails,
+    /// The first call of the method hangs, and later calls succeed immediately.
+    HangsOnce,
 }
 
 /// A delay for a gRPC method of the test driver that is longer than any test waits, so that the
@@ -58,6 +61,11 @@ impl SlowDriver {
             match self.behaviour {
                 Behaviour::SucceedsAfter(delay) => sleep(delay).await,
                 Behaviour::Fails => return Err(Status::internal("login failed")),
+                Behaviour::HangsOnce => {
+                    if self.call_times.lock().unwrap().len() == 1 {
+                        pending::<()>().await;
+                    }
+                }
             }
         }
         Ok(Response::new(response))
@@ -78,10 +86,8 @@ impl Identity for SlowDriver {
         &self,
         _: Request<GetPluginInfoRequest>,
     ) -> Result<Response<GetPluginInfoResponse>, Status> {
-        Ok(Response::new(GetPluginInfoResponse {
-            name: "disk.acme.io".into(),
-            ..Default::default()
-        }))
+        let info = GetPluginInfoResponse { name: "disk.acme.io".into(), ..Default::default() };
+        self.respond("GetPluginInfo", info).await
     }
 
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
@@ -181,4 +187,51 @@ async fn slow_probe_fails_healthz_but_counts_as_ready_for_a_monitor_that_has_a_l
     tokio::spawn(agent.run_until(pending()));
     assert_eq!(http_get(address, "/healthz").await.body, "no answer within 500ms");
     assert_eq!(eventually(async || monitor.readiness().borrow().clone()).await, Readiness::Ready);
+}
+
+/// Starts an agent that only serves HTTP, and returns the agent's address.
+async fn start_health_agent(node: &TestNode, probe_timeout: Duration) -> SocketAddr {
+    let http_endpoint = Some("127.0.0.1:0".into());
+    let options = AgentOptions { http_endpoint, probe_timeout, ..AgentOptions::default() };
+    let agent = Agent::bind(node.driver_socket(), options).await.unwrap();
+    let address = agent.http_address().unwrap();
+    tokio::spawn(agent.run_until(pending()));
+    address
+}
+
+#[tokio::test]
+async fn healthz_does_not_wait_for_get_plugin_info_and_starts_only_one_such_call() {
+    let node = TestNode::new();
+    let driver = SlowDriver::start(&node, "GetPluginInfo", HANGS);
+    let address = start_health_agent(&node, Duration::from_secs(60)).await;
+    for _ in 0..5 {
+        assert_eq!(http_get(address, "/healthz").await.code, 200);
+        driver.time_for_calls(1).await;
+    }
+    assert_eq!(driver.call_times.lock().unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn one_hanging_probe_call_does_not_fail_a_later_health_request() {
+    // The first delay lets the request join the call, and then leaves time for another call.
+    for (probe_timeout, delay) in [(1500, 800), (60_000, 1000)] {
+        let node = TestNode::new();
+        let driver = SlowDriver::start(&node, "Probe", Behaviour::HangsOnce);
+        let address = start_health_agent(&node, Duration::from_millis(probe_timeout)).await;
+        let first_request = tokio::spawn(http_get(address, "/livez"));
+        driver.time_for_calls(1).await;
+        // A paused clock would run out while a response is in a socket.
+        sleep(Duration::from_millis(delay)).await;
+        assert_eq!(http_get(address, "/healthz").await.code, 200, "{probe_timeout}");
+        first_request.abort();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registrar_that_imitates_upstream_stops_if_get_plugin_info_hangs_beyond_its_timeout() {
+    let node = TestNode::new();
+    SlowDriver::start(&node, "GetPluginInfo", HANGS);
+    let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
+    let error = agent.run_until(pending()).await.unwrap_err();
+    assert!(error.to_string().contains("no answer within 1m 30s"), "{error}");
 }

@@ -3,7 +3,7 @@
 //! | path | returns 200 if | otherwise |
 //! |---|---|---|
 //! | `/healthz` | Probe returns ready | 500, as livenessprobe does |
-//! | `/livez` | the driver responds, even with an error, unless it says that a restart helps | 503 |
+//! | `/livez` | Probe responds in time, even with an error, unless it says that a restart helps | 503 |
 //! | `/readyz` | Probe returns ready or is not implemented, and the agent's checks pass | 503 |
 //! | `/healthz/leader-election` | the controllers work or wait for a Lease, or there are none | 500 |
 //! | `/registrationz` | the kubelet has registered the driver | 404 without a socket, else 503 |

@@ -7,8 +7,10 @@
 //! The published readiness combines the latest Probe with the background checks of the
 //! [`Agent`](crate::Agent). These rules always hold:
 //!
-//! - A caller does not join a call that is older than the probe timeout, so one hanging call cannot
-//!   fail later health requests. Several calls can therefore be in flight.
+//! - A caller does not join a call that is older than [`MAX_SHARED_CALL_AGE`], so one hanging call
+//!   cannot fail later health requests. Several calls can therefore be in flight.
+//! - A health request gets the whole probe timeout. If it has joined a call that times out earlier,
+//!   it starts another call.
 //! - The readiness from an older call never replaces the readiness from a newer call.
 
 use std::convert::Infallible;
@@ -32,6 +34,10 @@ pub(crate) type SharedProbeResult = Result<bool, Arc<CallError>>;
 /// The age of the latest Probe result at which a scrape of `/metrics` starts a new Probe call.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(10);
 
+/// The age up to which callers join a Probe call that is in flight. It is the shortest period of a
+/// Kubernetes probe, so each probe of the kubelet gets its own call.
+const MAX_SHARED_CALL_AGE: Duration = Duration::from_secs(1);
+
 /// How long after startup the background checks may take to deliver their first results, before the
 /// driver is reported as not ready. Without this wait, each start would be reported as a short
 /// outage.
@@ -40,6 +46,9 @@ const FIRST_CHECK_RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest Probe timeout that `allow_slow_probes` can set. Some Helm charts configure timeouts
 /// of hours, with which hanging calls would pile up.
 const MAX_SLOW_PROBE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The timeout of the GetPluginInfo call that gets the driver's name for the metrics.
+const NAME_QUERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The maximum factor by which the interval between Probe calls is multiplied while Probe returns
 /// errors. Some drivers log in to the storage array for each Probe, so frequent calls with a wrong
@@ -68,6 +77,8 @@ pub(crate) struct Prober {
     /// was not called. With this timeout, a Probe call keeps running after the HTTP health request
     /// has timed out.
     slow_probe_timeout: Mutex<Duration>,
+    /// The lock that is held while a GetPluginInfo call for the driver's name is in flight.
+    name_query: tokio::sync::Mutex<()>,
     history: Mutex<ProbeHistory>,
     /// The driver's readiness as a `Monitor` shows it, or `None` before the first result. This
     /// value is a copy that is derived from the latest Probe result and from `agent_checks`. The
@@ -151,11 +162,18 @@ impl Prober {
     /// timeout.
     pub(crate) async fn probe(self: &Arc<Self>) -> SharedProbeResult {
         let target = self.target.wait().await;
-        // Unless slow calls are allowed, the call itself ends at the probe timeout.
-        if self.call_timeout(target) == target.timeout {
-            return self.shared_result(target).await;
-        }
-        match timeout(target.timeout, self.shared_result(target)).await {
+        let started_at = Instant::now();
+        let first_result_in_time = async {
+            loop {
+                let result = self.shared_result(target).await;
+                let is_timeout =
+                    matches!(result.as_ref().map_err(Arc::as_ref), Err(CallError::Timeout(_)));
+                if !is_timeout || started_at.elapsed() >= target.timeout {
+                    return result;
+                }
+            }
+        };
+        match timeout(target.timeout, first_result_in_time).await {
             Ok(result) => result,
             Err(_elapsed) => Err(Arc::new(CallError::Timeout(target.timeout))),
         }
@@ -185,9 +203,8 @@ impl Prober {
         loop {
             let started_at = Instant::now();
             let call_timeout = self.call_timeout(target);
-            // A driver that blocks its runtime also blocks the timeouts of the two gRPC calls in
-            // `call_probe`. This outer timeout is longer than both of these timeouts together.
-            let result = timeout(call_timeout.saturating_mul(3), self.shared_result(target)).await;
+            // A driver that blocks its runtime also blocks the timeout in `call_probe`.
+            let result = timeout(call_timeout.saturating_mul(2), self.shared_result(target)).await;
             let driver_returned_error = match result {
                 Ok(Ok(_)) => false,
                 Ok(Err(error)) => matches!(*error, CallError::Status(_)),
@@ -273,18 +290,15 @@ impl Prober {
     }
 
     /// Returns a receiver for the result of the Probe call that is in flight. Starts a new call on
-    /// `runtime` if no call is in flight, or if the running call is older than the probe timeout.
+    /// `runtime` if no call is in flight, or if that call is older than [`MAX_SHARED_CALL_AGE`].
     fn join_or_start_probe(
         self: &Arc<Self>,
         runtime: &Handle,
     ) -> watch::Receiver<Option<SharedProbeResult>> {
         let mut latest_call = lock(&self.latest_call);
         if let Some(call) = &*latest_call {
-            // An overdue call is not joined, so that one hanging call cannot fail later requests.
-            let is_overdue =
-                self.target.get().is_some_and(|target| call.started_at.elapsed() > target.timeout);
             let is_in_flight = matches!(call.result.has_changed(), Ok(false));
-            if is_in_flight && !is_overdue {
+            if is_in_flight && call.started_at.elapsed() < MAX_SHARED_CALL_AGE {
                 return call.result.clone();
             }
         }
@@ -292,13 +306,19 @@ impl Prober {
         let prober = Arc::clone(self);
         // The call runs in a task, so that a hanging driver is reported even if all callers give
         // up.
-        runtime.spawn(async move { _ = sender.send(Some(prober.call_probe().await)) });
+        runtime.spawn(async move {
+            let result = prober.call_probe().await;
+            let has_succeeded = result.is_ok();
+            let _ = sender.send(Some(result));
+            if has_succeeded {
+                prober.query_missing_name().await;
+            }
+        });
         *latest_call = Some(ProbeCall { started_at: Instant::now(), result: receiver.clone() });
         receiver
     }
 
-    /// Calls Probe once, and records the result in the metrics, the readiness and the log. Also
-    /// calls GetPluginInfo if the metrics do not have the driver's name yet.
+    /// Calls Probe once, and records the result in the metrics, the readiness and the log.
     async fn call_probe(&self) -> SharedProbeResult {
         let target = self.target.wait().await;
         // Each call opens a new connection, as the kubelet does. An old connection would still work
@@ -316,13 +336,21 @@ impl Prober {
         self.metrics.observe_probe(has_responded, started_at.elapsed());
         self.publish(started_at, result.as_ref().copied());
         lock(&self.history).log_health_change(result.as_ref().err());
-        if result.is_ok()
-            && self.metrics.driver_name().is_none()
-            && let Ok(info) = client.plugin_info().await
-        {
+        result.map_err(Arc::new)
+    }
+
+    /// Calls GetPluginInfo if the metrics do not have the driver's name yet, and no such call is in
+    /// flight. Nothing waits for this call, because some drivers query their backend for it.
+    async fn query_missing_name(&self) {
+        if self.metrics.driver_name().is_some() {
+            return;
+        }
+        let Ok(_guard) = self.name_query.try_lock() else { return };
+        let endpoint = self.target.wait().await.endpoint.clone();
+        let client = Client::new(endpoint, NAME_QUERY_TIMEOUT).count_in(&self.metrics);
+        if let Ok(info) = client.plugin_info().await {
             self.metrics.set_plugin(&info);
         }
-        result.map_err(Arc::new)
     }
 
     /// Converts a Probe result into a [`Readiness`]. The response `ready: false` becomes
@@ -398,7 +426,7 @@ fn failure_reason(error: &CallError) -> String {
             return one_line(message);
         }
     }
-    one_line(&error.to_string())
+    error.to_string()
 }
 
 /// Stores `value` in a watch channel, and notifies the receivers only if the value has changed.

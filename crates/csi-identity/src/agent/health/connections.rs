@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 
@@ -52,16 +52,25 @@ struct OpenConnection {
     task: AbortHandle,
 }
 
-/// Opens a TCP listener on `host:port`. An empty host or `0.0.0.0` accepts both IPv4 and IPv6, as
-/// it does in the upstream sidecars and other Go programs.
+/// Opens a TCP listener on `host:port`, as the upstream sidecars and other Go programs do: an empty
+/// host or `0.0.0.0` accepts both IPv4 and IPv6, and a name stands for its first IPv4 address.
 pub(crate) async fn bind(address: &str) -> io::Result<TcpListener> {
     let wildcard_port = address.strip_prefix(':').or(address.strip_prefix("0.0.0.0:"));
     let listener = match wildcard_port {
         Some(port) => bind_all_interfaces(port).await?,
-        None => TcpListener::bind(without_brackets_around_ipv4(address)).await?,
+        None => {
+            let addresses = lookup_host(without_brackets_around_ipv4(address)).await?;
+            TcpListener::bind(preferred_address(addresses)?).await?
+        }
     };
     rustix::net::listen(&listener, BACKLOG)?;
     Ok(listener)
+}
+
+/// Returns the first IPv4 address, or the first IPv6 address if there is no other.
+fn preferred_address(addresses: impl IntoIterator<Item = SocketAddr>) -> io::Result<SocketAddr> {
+    let address = addresses.into_iter().min_by_key(SocketAddr::is_ipv6);
+    address.ok_or_else(|| io::Error::other("the name has no address"))
 }
 
 /// Opens a TCP listener on all interfaces, for IPv4 and, if available, for IPv6.
@@ -173,6 +182,16 @@ mod tests {
             };
             let connections = Vec::from_iter(states.split(' ').map(connection));
             assert_eq!(connection_to_evict(&connections), Some(expected), "{states}");
+        }
+    }
+
+    #[test]
+    fn http_server_listens_on_the_first_ipv4_address_of_a_name() {
+        for (addresses, expected) in
+            [("[::1]:1 127.0.0.1:1 127.0.0.2:1", "127.0.0.1:1"), ("[::1]:1 [::2]:1", "[::1]:1")]
+        {
+            let addresses = addresses.split(' ').map(|address| address.parse().unwrap());
+            assert_eq!(preferred_address(addresses).unwrap().to_string(), expected);
         }
     }
 
