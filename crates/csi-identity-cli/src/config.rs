@@ -8,6 +8,7 @@ mod deserializers;
 mod file;
 mod reload;
 pub(crate) mod text_file;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -16,9 +17,9 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use clap::ValueEnum;
-use csi_identity::{Check, Endpoint, Plugin, PluginName, Readiness, Service};
+use csi_identity::{Check, Endpoint, Plugin, PluginName, Readiness, Service, check_label_syntax};
 use schemars::{JsonSchema, schema_for};
 use serde::Deserialize;
 
@@ -31,6 +32,7 @@ use deserializers::{
 };
 pub(crate) use file::ConfigFile;
 pub(crate) use reload::ConfigWatcher;
+use variables::Expanded;
 
 /// Check a configuration file, or show an example
 #[derive(Debug, clap::Args)]
@@ -65,13 +67,16 @@ impl ConfigCommand {
 
 /// Validates a configuration file and the CA files that it names, for `csi-identity config check`.
 fn validate_file(path: &Path, out: &mut dyn Write) -> anyhow::Result<()> {
-    let mut settings = ConfigFile::read(path)?.settings;
-    for ca_file in settings.ca_files() {
-        if ca_file.exists() {
-            Check::validate_ca_file(ca_file)?;
-        } else {
-            let ca_file = ca_file.display();
-            writeln!(out, "note: {ca_file} does not exist here; the container needs it")?;
+    let settings = ConfigFile::read(path)?.settings;
+    for NamedCheck { check, .. } in &settings.checks {
+        for ca_file in check.clone().ca_files() {
+            if ca_file.exists() {
+                let result = Check::validate_ca_file(ca_file);
+                result.map_err(|error| anyhow!(check.apply_masks(&error.to_string())))?;
+            } else {
+                let ca_file = check.apply_masks(&ca_file.to_string_lossy());
+                writeln!(out, "note: {ca_file} does not exist here; the container needs it")?;
+            }
         }
     }
     // A file without a driver name is valid too, because flags may add the name and the version.
@@ -128,7 +133,8 @@ pub(crate) struct Info {
     #[schemars(with = "String")]
     pub(crate) name: Option<PluginName>,
     #[serde(deserialize_with = "deserialize_with_variables")]
-    pub(crate) vendor_version: Option<String>,
+    #[schemars(with = "Option<String>")]
+    pub(crate) vendor_version: Option<Expanded>,
     /// Additional information about the driver, as keys and values
     pub(crate) manifest: BTreeMap<String, String>,
 }
@@ -185,7 +191,8 @@ pub(crate) enum VolumeExpansion {
 pub(crate) struct Node {
     /// Name of the node, as the driver's Controller service knows it
     #[serde(deserialize_with = "deserialize_node_id")]
-    pub(crate) node_id: Option<String>,
+    #[schemars(with = "Option<String>")]
+    pub(crate) node_id: Option<Expanded>,
     /// Maximum number of volumes on the node; 0 for no limit
     #[serde(deserialize_with = "deserialize_scalar")]
     pub(crate) max_volumes_per_node: Option<u32>,
@@ -196,7 +203,8 @@ pub(crate) struct Node {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Topology {
     #[serde(deserialize_with = "deserialize_segments")]
-    pub(crate) segments: BTreeMap<String, String>,
+    #[schemars(with = "BTreeMap<String, String>")]
+    pub(crate) segments: BTreeMap<String, Expanded>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema)]
@@ -273,7 +281,7 @@ impl Settings {
         let version = info.vendor_version.context(
             "the driver has no version: add --vendor-version or plugin_info.vendor_version",
         )?;
-        let mut plugin = Plugin::new(name.as_str(), &version)?;
+        let mut plugin = version.parse(|version| Plugin::new(name.as_str(), version))?;
         for (key, value) in &info.manifest {
             plugin = plugin.manifest(key, value)?;
         }
@@ -281,10 +289,12 @@ impl Settings {
             plugin = capability.declare(plugin);
         }
         if let Some(node_id) = &self.node.node_id {
-            plugin = plugin.node_id(node_id)?;
+            plugin = node_id.parse(|node_id| plugin.node_id(node_id))?;
         }
         for (key, value) in &self.node.accessible_topology.segments {
-            plugin = plugin.topology(key, value)?;
+            // The key is checked alone, so that its error quotes the key.
+            check_label_syntax(key, "")?;
+            plugin = value.parse(|value| plugin.topology(key, value))?;
         }
         plugin = plugin.max_volumes(self.node.max_volumes_per_node.unwrap_or(0));
         for NamedCheck { name, check, .. } in self.checks {

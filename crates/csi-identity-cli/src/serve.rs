@@ -205,7 +205,10 @@ impl ServeCommand {
         }
         override_with_flag(&mut settings.endpoint, self.endpoint);
         override_with_flag(&mut settings.plugin_info.name, self.name);
-        override_with_flag(&mut settings.plugin_info.vendor_version, self.vendor_version);
+        override_with_flag(
+            &mut settings.plugin_info.vendor_version,
+            self.vendor_version.map(Into::into),
+        );
         let info = &mut settings.plugin_info;
         // A file with only one response may lack the name. The placeholder is safe only without a
         // node ID, because the driver can then never be registered.
@@ -215,7 +218,7 @@ impl ServeCommand {
         {
             tracing::warn!("the driver is called {PLACEHOLDER_NAME}; set --name to change that");
             info.name = Some(PLACEHOLDER_NAME.parse()?);
-            info.vendor_version.get_or_insert_with(|| "0.0.0".to_owned());
+            info.vendor_version.get_or_insert_with(|| "0.0.0".to_owned().into());
         }
         settings.plugin_info.manifest.extend(self.manifest);
         let capabilities = &mut settings.plugin_capabilities.capabilities;
@@ -226,9 +229,10 @@ impl ServeCommand {
         }
         // If the list has several expansion modes, the last entry wins, so the flag goes last.
         capabilities.extend(self.expansion.map(|r#type| Capability::VolumeExpansion { r#type }));
-        override_with_flag(&mut settings.node.node_id, self.node_id);
+        override_with_flag(&mut settings.node.node_id, self.node_id.map(Into::into));
         override_with_flag(&mut settings.node.max_volumes_per_node, self.max_volumes);
-        settings.node.accessible_topology.segments.extend(self.topology);
+        let segments = self.topology.into_iter().map(|(key, value)| (key, value.into()));
+        settings.node.accessible_topology.segments.extend(segments);
         override_with_flag(&mut settings.startup_timeout, self.startup_timeout);
         override_with_flag(&mut settings.while_starting, self.while_starting);
         settings.gate_on_readiness |= self.gate_on_readiness;

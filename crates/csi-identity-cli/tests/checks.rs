@@ -243,6 +243,58 @@ fn config_check_command_rejects_an_invalid_readiness_check_and_says_what_is_expe
 }
 
 #[test]
+fn configuration_errors_do_not_quote_the_value_of_an_environment_variable() {
+    let node = TestNode::new();
+    let check = |target: &str| format!("checks: [{{name: array, {target}}}]");
+    let driver = |rest: &str| format!("plugin_info: {{name: a.io, vendor_version: '1'}}\n{rest}");
+    for (config, value, expected) in [
+        (check("http: 'https://admin:${VALUE}@array/'"), "s3cr3t", "no user name or password"),
+        (check("http: 'https://admin:${VALUE}@array/'"), "1/s3cr3t", "no user name or password"),
+        (check("http: '${VALUE}'"), "https://admin:s3cr3t@array/", "user name or password"),
+        (check("http: 'ftp://array/${VALUE}'"), "s3cr3t", "ftp://array/${VALUE}"),
+        (check("http: 'http://${VALUE}/'"), "s3cr3t!", "got \"${VALUE}\""),
+        (check("tcp: '$(VALUE)'"), "s3cr3t", "\"$(VALUE)\": expected host:port"),
+        (check("grpc: '${VALUE}'"), "unix://s3cr3t", "invalid endpoint \"${VALUE}\""),
+        (check("http: {url: 'https://a', ca_file: '${VALUE}'}"), "/s3cr3t", "${VALUE} does not"),
+        (driver("node: {node_id: $VALUE}"), &"s3cr3t".repeat(50), "node ID \"$VALUE\""),
+        (driver("node: {accessible_topology: {segments: {a: $VALUE}}}"), "s3cr3t!", "\"$VALUE\""),
+        ("{name: a.io, vendor_version: $VALUE}".into(), &"s3cr3t".repeat(50), "\"$VALUE\""),
+    ] {
+        let args = format!("config check {}", write_config(&node, &config));
+        let output = CliProcess::start_with(&args, |command| command.env("VALUE", value)).wait();
+        let text = output.stdout + &output.stderr;
+        assert!(text.contains(expected) && !text.contains("s3cr3t"), "{config}: {text}");
+    }
+}
+
+#[test]
+fn failed_checks_show_an_environment_variable_instead_of_its_value() {
+    let node = TestNode::new();
+    let _driver = node.start_driver();
+    let address = format!("127.0.0.1:{}", free_port());
+    let config = "checks:
+      - {name: tcp, tcp: '${ADDRESS}'}
+      - {name: query, http: 'http://${ADDRESS}/health?token=${TOKEN}'}
+      - {name: url, any_of: [{path: /no/file}, {http: '${URL}'}]}
+      - {name: ca, http: {url: 'https://${ADDRESS}/', ca_file: '/no/${TOKEN}'}}
+      - {name: path, path: '/no/${TOKEN}'}
+      - {name: mount, mount: '/no/${TOKEN}'}
+      - {name: grpc, grpc: 'unix:///${TOKEN}/csi.sock'}";
+    let config = write_config(&node, config);
+    let args = format!("agent -vv -e {} --http-endpoint 127.0.0.1:PORT -c {config}", node.socket());
+    let agent = CliProcess::start_with(&args, |command| {
+        let command = command.env("ADDRESS", &address).env("TOKEN", "s3cr3t");
+        command.env("URL", format!("http://{address}/s3cr3t"))
+    });
+    wait_for(|| agent.stderr().matches("check failed").count() == 7);
+    wait_for_response(&agent, "/readyz", 503, "tcp: cannot connect to ${ADDRESS}");
+    wait_for_response(&agent, "/readyz", 503, "path: /no/${TOKEN}: No such file");
+    let responses = ["/readyz?verbose", "/metrics"].map(|path| agent.http_get(path).body);
+    let shown = agent.stderr() + &responses.concat();
+    assert!(!shown.contains("s3cr3t") && !shown.contains(&address), "{shown}");
+}
+
+#[test]
 fn metrics_report_not_ready_if_one_readiness_check_fails_while_another_has_no_result_yet() {
     let node = TestNode::new();
     let _driver = node.start_driver();

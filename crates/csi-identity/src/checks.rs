@@ -9,6 +9,7 @@
 mod actions;
 mod blocking_call;
 mod check_set;
+mod command;
 mod network;
 #[cfg(feature = "https")]
 mod tls;
@@ -69,6 +70,8 @@ pub struct Check {
     /// Whether the driver stays ready when this check fails. The failure is then only reported as
     /// `Fault::Degraded`.
     is_optional: bool,
+    /// The texts that a failure's reason must not show, each with the text to show instead.
+    masks: Vec<(String, String)>,
 }
 
 /// The effect of a failed background check on a driver that has already been ready. Before the
@@ -93,10 +96,10 @@ impl Check {
     /// Fails if the address lacks a host or a valid port.
     pub fn tcp(address: &str) -> Result<Self, InvalidValue> {
         match address.parse::<Authority>() {
-            Ok(address) if address.port_u16().is_some() && !address.host().is_empty() => {
+            Ok(address) if address.port_u16().is_some() && is_valid_address(&address) => {
                 Ok(Self::new(CheckAction::Tcp(address)))
             }
-            _ => Err(InvalidValue::new("address", address, "host:port")),
+            _ => Err(InvalidValue::new("address", &without_secrets(address), "host:port")),
         }
     }
 
@@ -108,15 +111,17 @@ impl Check {
     /// Fails if the URL is invalid, contains a user name or password, or has a scheme other than
     /// `http://`. With the feature `https`, `https://` is accepted too.
     pub fn http(url: &str) -> Result<Self, InvalidValue> {
-        let expected = if cfg!(feature = "https") {
+        let expected = if url.contains('@') {
+            "a URL without a user name or password, because checks send no credentials"
+        } else if cfg!(feature = "https") {
             "http://host[:port]/path or https://host[:port]/path"
         } else {
             "http://host[:port]/path; https needs the feature `https` of csi-identity"
         };
-        let invalid = || InvalidValue::new("URL", url, expected);
+        let invalid = || InvalidValue::new("URL", &without_secrets(url), expected);
         let url = url.parse::<Uri>().map_err(|_| invalid())?;
         let address = url.authority().ok_or_else(invalid)?.clone();
-        if !is_valid_http_address(&address) {
+        if !is_valid_address(&address) {
             return Err(invalid());
         }
         let is_https = cfg!(feature = "https") && url.scheme_str() == Some("https");
@@ -148,13 +153,25 @@ impl Check {
         Self::new(CheckAction::Path(path.into()))
     }
 
-    /// Creates a check that passes if a filesystem is mounted at `path`.
+    /// Creates a check that passes if a filesystem is mounted at `path`, and responds to `statfs`.
+    /// The check fails if the server of a FUSE or NFS mount is gone.
     pub fn mount(path: impl Into<PathBuf>) -> Self {
         Self::new(CheckAction::Mount { path: path.into(), fs_type: None })
     }
 
     /// Creates a check that passes if the given function returns `Ok`. The function runs on its own
     /// thread, so it may block.
+    ///
+    /// **Unlike other checks, a failure makes Kubernetes restart the driver by default.** If the
+    /// function checks the storage backend, set [`OnFailure::NotReady`]. Otherwise an outage
+    /// restarts the driver on every node.
+    ///
+    /// ```
+    /// use csi_identity::{Check, OnFailure};
+    ///
+    /// # fn log_in_to_the_array() -> Result<(), String> { Ok(()) }
+    /// let login = Check::function(log_in_to_the_array).on_failure(OnFailure::NotReady);
+    /// ```
     pub fn function(check: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
         Self::new(CheckAction::Function(CheckFunction(Arc::new(check))))
     }
@@ -177,6 +194,7 @@ impl Check {
     /// ```
     pub fn or(mut self, other: Self) -> Self {
         self.alternatives.extend(other.alternatives);
+        self.masks.extend(other.masks);
         self
     }
 
@@ -194,6 +212,7 @@ impl Check {
             success_threshold: 1,
             on_failure,
             is_optional: false,
+            masks: Vec::new(),
         }
     }
 
@@ -313,6 +332,35 @@ impl Check {
         self
     }
 
+    /// Makes the reasons of failures show `shown` in place of `secret`, for example the name of the
+    /// environment variable that an address comes from.
+    #[doc(hidden)]
+    pub fn mask(mut self, secret: &str, shown: &str) -> Self {
+        if !secret.is_empty() && secret != shown {
+            self.masks.push((secret.to_owned(), shown.to_owned()));
+        }
+        self
+    }
+
+    /// Replaces the secrets of [`mask`](Self::mask) in a message about this check.
+    #[doc(hidden)]
+    pub fn apply_masks(&self, message: &str) -> String {
+        let mut masked = String::new();
+        let mut rest = message;
+        while let Some(character) = rest.chars().next() {
+            // One secret can start with another, as an address starts with its host.
+            let matches = self.masks.iter().filter(|(secret, _)| rest.starts_with(secret));
+            if let Some((secret, shown)) = matches.max_by_key(|(secret, _)| secret.len()) {
+                masked.push_str(shown);
+                rest = &rest[secret.len()..];
+            } else {
+                masked.push(character);
+                rest = &rest[character.len_utf8()..];
+            }
+        }
+        masked
+    }
+
     /// Returns the settings of each HTTP or HTTPS request that this check makes. There can be
     /// several requests after [`or`](Self::or).
     fn http_checks(&mut self) -> impl Iterator<Item = &mut HttpCheck> {
@@ -364,7 +412,7 @@ impl Check {
                 Err(_elapsed) => self.timeout_reason(&self.alternatives[index]),
             };
         }
-        Err(reasons.join(", and "))
+        Err(self.apply_masks(&reasons.join(", and ")))
     }
 
     /// Returns the failure reason for a check that has timed out.
@@ -413,8 +461,8 @@ struct ResultStreak {
     opposite_results: u32,
 }
 
-/// Returns whether the authority of a URL has a host, a valid port or no port, and no credentials.
-fn is_valid_http_address(address: &Authority) -> bool {
+/// Returns whether an address has a host, a valid port or no port, and no credentials.
+fn is_valid_address(address: &Authority) -> bool {
     let after_host = address.as_str().strip_prefix(address.host());
     let has_no_port = matches!(after_host, Some("" | ":"));
     let has_valid_port = has_no_port || address.port_u16().is_some();
@@ -423,9 +471,50 @@ fn is_valid_http_address(address: &Authority) -> bool {
     has_valid_port && !address.host().is_empty() && !has_credentials
 }
 
+/// Returns an invalid URL or address for an error message, without the parts that may be a user
+/// name, a password or a query with a token.
+fn without_secrets(url: &str) -> String {
+    let is_scheme = |text: &str| text.chars().all(|character| character.is_ascii_alphabetic());
+    let (mut shown, mut rest) = match url.split_once("://") {
+        Some((scheme, rest)) if is_scheme(scheme) => (format!("{scheme}://"), rest),
+        _ => (String::new(), url),
+    };
+    // A password may contain any character, so only the last `@` surely ends the password.
+    if let Some((credentials, after_credentials)) = rest.rsplit_once('@') {
+        if credentials.contains('?') {
+            return shown + "***";
+        }
+        shown += "***@";
+        rest = after_credentials;
+    }
+    match rest.split_once('?') {
+        Some((before_query, _)) => format!("{shown}{before_query}?***"),
+        None => shown + rest,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_error_for_an_invalid_url_shows_neither_credentials_nor_the_query() {
+        for (url, expected) in [
+            (
+                "http://admin:secret@array/health",
+                "\"http://***@array/health\": expected a URL without",
+            ),
+            ("http://admin:se/cr@et@array/", "\"http://***@array/\""),
+            ("admin:secret://x@array/", "\"***@array/\""),
+            ("ftp://array/?token=secret", "\"ftp://array/?***\""),
+            ("ftp://array/?user=a@b&token=secret", "\"ftp://***\""),
+        ] {
+            let error = Check::http(url).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        let error = Check::tcp("admin:secret@array:443").unwrap_err().to_string();
+        assert_eq!(error, "invalid address \"***@array:443\": expected host:port");
+    }
 
     #[test]
     fn health_check_switches_between_passing_and_failing_only_after_enough_equal_results_in_a_row()

@@ -52,4 +52,10 @@ impl InvalidValue {
     pub(crate) fn new(what: &'static str, value: &str, expected: &'static str) -> Self {
         Self { what, value: value.to_owned(), expected }
     }
+
+    /// Makes the message quote `shown` instead of the rejected value, which may be a secret.
+    #[doc(hidden)]
+    pub fn quoting(self, shown: &str) -> Self {
+        Self { value: shown.to_owned(), ..self }
+    }
 }

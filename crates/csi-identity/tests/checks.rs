@@ -5,6 +5,7 @@ use std::future::pending;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
+use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
@@ -79,6 +80,11 @@ async fn each_kind_of_health_check_passes_for_a_healthy_target_and_reports_why_a
             Check::exec(["sh", "-c", "echo disk is full >&2; exit 3"]),
             Some("exit status: 3: disk is full"),
         ),
+        (Check::exec(["sh", "-c", "yes warning | head -c 300000 >&2"]), None),
+        (
+            Check::exec(["sh", "-c", "yes warning | head -n 40000 >&2; echo no login >&2; exit 3"]),
+            Some("exit status: 3: no login"),
+        ),
         (Check::exec(["/no/such/program"]), Some("No such file or directory")),
         (Check::path(directory.path()), None),
         (Check::path(&missing), Some("No such file or directory")),
@@ -107,13 +113,7 @@ fn creating_a_tcp_or_http_health_check_with_an_invalid_address_or_url_fails() {
         let error = Check::tcp(invalid).unwrap_err().to_string();
         assert_eq!(error, format!("invalid address {invalid:?}: expected host:port"));
     }
-    for invalid in [
-        "array",
-        "ftp://array/",
-        "http://array:80888/",
-        "http:///health",
-        "http://me:secret@array/",
-    ] {
+    for invalid in ["array", "ftp://array/", "http://array:80888/", "http:///health"] {
         let error = Check::http(invalid).unwrap_err().to_string();
         let expected = format!("invalid URL {invalid:?}: expected http://host[:port]/path");
         assert!(error.starts_with(&expected), "{error}");
@@ -163,4 +163,26 @@ async fn an_exec_health_check_that_times_out_kills_the_command_and_its_child_pro
     let failure = Readiness::waiting("it: no result within 200ms");
     wait_until(async || readiness.get() == failure).await;
     running.stop().await;
+}
+
+#[tokio::test]
+async fn an_exec_check_with_an_endless_output_times_out() {
+    let check = Check::exec(["sh", "-c", "yes >&2"]).timeout(Duration::from_millis(200));
+    assert_eq!(first_check_result(check).await, Readiness::waiting("it: no result within 200ms"));
+}
+
+#[tokio::test]
+#[ignore = "needs root and bindfs"]
+async fn a_mount_check_fails_after_the_server_of_a_fuse_mount_has_died() {
+    let directory = tempfile::tempdir().unwrap();
+    let [source, target] = ["source", "target"].map(|name| directory.path().join(name));
+    fs::create_dir(&source).unwrap();
+    fs::create_dir(&target).unwrap();
+    let mut server = Command::new("bindfs").arg("-f").args([&source, &target]).spawn().unwrap();
+    wait_until(async || first_check_result(Check::mount(&target)).await == Readiness::Ready).await;
+    server.kill().unwrap();
+    server.wait().unwrap();
+    let result = first_check_result(Check::mount(&target)).await;
+    assert!(Command::new("umount").arg("--lazy").arg(&target).status().unwrap().success());
+    assert!(result.reason().is_some_and(|reason| reason.contains("not connected")), "{result:?}");
 }

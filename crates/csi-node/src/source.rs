@@ -36,7 +36,7 @@ impl Source {
 
     /// Creates a source for a filesystem that is mounted with the `mount` command, such as an NFS
     /// export. `fs_type` is the type, such as `nfs`, and `from` is the address, such as
-    /// `server:/export`.
+    /// `server:/export`. The type `fuse.PROGRAM` starts a FUSE server, such as `fuse.bindfs`.
     ///
     /// Each volume needs its own export or subdirectory, because the kubelet does not unstage a
     /// filesystem that the host has mounted twice. All mount options are passed on.

@@ -5,18 +5,19 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use csi_identity::{Check, OnFailure};
+use csi_identity::{Check, Endpoint, InvalidValue, OnFailure};
 use schemars::JsonSchema;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use tonic::codegen::http::Uri;
 
-use super::deserializers::{deserialize_duration, deserialize_scalar, expand_bracketed_variables};
+use super::deserializers::{deserialize_duration, deserialize_scalar};
+use super::variables::Expanded;
 
 /// A check with the name under which Probe reports it.
 #[derive(Clone, Debug, PartialEq, Deserialize, JsonSchema)]
@@ -223,10 +224,7 @@ impl CheckTarget for String {
     }
 
     fn into_check(self) -> anyhow::Result<Check> {
-        let address = expand_bracketed_variables(&self)?;
-        let check = Check::tcp(&address)?;
-        validate_host_and_port(&address)?;
-        Ok(check)
+        network_check(&Expanded::bracketed(&self)?, Check::tcp)
     }
 }
 
@@ -236,9 +234,8 @@ impl CheckTarget for Http {
     }
 
     fn into_check(self) -> anyhow::Result<Check> {
-        let url = expand_bracketed_variables(&self.url)?;
-        let mut check = Check::http(&url)?;
-        validate_host_and_port(&url)?;
+        let url = Expanded::bracketed(&self.url)?;
+        let mut check = network_check(&url, Check::http)?;
         if let Some(status) = self.status {
             ensure!(
                 (200..600).contains(&status),
@@ -254,7 +251,7 @@ impl CheckTarget for Http {
             check = check.body(body);
         }
         let has_verification_settings = self.ca_file.is_some() || self.server_name.is_some();
-        let is_https = url.to_ascii_lowercase().starts_with("https:");
+        let is_https = url.secret().to_ascii_lowercase().starts_with("https:");
         ensure!(
             is_https || !(has_verification_settings || self.insecure_skip_verify),
             "ca_file, server_name and insecure_skip_verify need an https:// URL"
@@ -264,7 +261,7 @@ impl CheckTarget for Http {
             "expected either ca_file or insecure_skip_verify, got both"
         );
         if let Some(file) = self.ca_file {
-            check = check.ca_file(expand_path(&file)?);
+            check = path_check(&file, |file| check.ca_file(file))?;
         }
         if let Some(name) = &self.server_name {
             let is_host = !name.is_empty() && !name.contains([':', '/', ' ', '*']);
@@ -288,7 +285,7 @@ impl CheckTarget for Mount {
     }
 
     fn into_check(self) -> anyhow::Result<Check> {
-        let check = Check::mount(expand_path(&self.path)?);
+        let check = path_check(&self.path, Check::mount)?;
         Ok(match &self.fs_type {
             Some(fs_type) => check.fs_type(fs_type),
             None => check,
@@ -302,7 +299,26 @@ impl CheckTarget for Grpc {
     }
 
     fn into_check(self) -> anyhow::Result<Check> {
-        let check = Check::grpc(expand_bracketed_variables(&self.endpoint)?.parse()?);
+        let text = Expanded::bracketed(&self.endpoint)?;
+        let endpoint = match text.secret().parse::<Endpoint>() {
+            Err(_) if text.has_variables() => {
+                bail!(
+                    "invalid endpoint {text:?}: expected a socket such as unix:///run/csi/csi.sock"
+                )
+            }
+            result => result?,
+        };
+        let mut check = Check::grpc(endpoint.clone());
+        if text.has_variables() {
+            check = check.mask(&endpoint.to_string(), text.written());
+            check = check.mask(&endpoint.path().to_string_lossy(), text.written());
+            // A connection error names the directory that is missing or denies access.
+            for directory in endpoint.path().ancestors().skip(1).filter_map(Path::to_str) {
+                if directory != "/" && !text.written().contains(directory) {
+                    check = check.mask(directory, "a directory of that path");
+                }
+            }
+        }
         if matches!(self.service, Some(GrpcService::Csi)) && self.health_service.is_some() {
             tracing::warn!("service: csi has no effect: health_service selects grpc.health.v1");
         }
@@ -313,17 +329,35 @@ impl CheckTarget for Grpc {
     }
 }
 
-/// Rejects an address or URL to which no connection can ever succeed, because the host is malformed
-/// or the port is 0.
-fn validate_host_and_port(address: &str) -> anyhow::Result<()> {
-    let uri: Uri = address.parse()?;
+/// Creates a TCP or HTTP check with `new_check`. Rejects an address or URL to which no connection
+/// can ever succeed, because the host is malformed or the port is 0.
+fn network_check(
+    target: &Expanded,
+    new_check: fn(&str) -> Result<Check, InvalidValue>,
+) -> anyhow::Result<Check> {
+    // The written form counts, because a `/` in a password would make the user name the host.
+    let written = target.written();
+    let after_scheme = written.split_once("://").map_or(written, |(_, rest)| rest);
+    let written_address = after_scheme.split(['/', '?', '#']).next().unwrap_or_default();
+    ensure!(
+        !written_address.contains('@'),
+        "expected no user name or password, because checks send no credentials"
+    );
+    let check = target.parse(new_check)?;
+    let uri: Uri = target.secret().parse()?;
     let host = uri.host().unwrap_or_default();
     ensure!(
         is_valid_host(host),
-        "expected a host name, an IP address or $(VARIABLE), got {host:?}"
+        "expected a host name, an IP address or $(VARIABLE), got {written_address:?}"
     );
-    ensure!(uri.port_u16() != Some(0), "expected a port from 1 to 65535, got 0");
-    Ok(())
+    ensure!(uri.port_u16() != Some(0), "expected a port from 1 to 65535, got {written_address:?}");
+    let address = uri.authority().map_or("", |address| address.as_str());
+    if address == written_address {
+        return Ok(check);
+    }
+    // The errors of TLS show the host in quotes, and without its port.
+    let quoted_host = format!("{:?}", host.trim_matches(['[', ']']));
+    Ok(check.mask(address, written_address).mask(&quoted_host, &format!("{written_address:?}")))
 }
 
 /// Returns whether the host of a URI is a valid IPv6 address, IPv4 address or host name.
@@ -343,10 +377,12 @@ fn is_valid_host(host: &str) -> bool {
     !host.contains("..") && host.chars().all(is_allowed)
 }
 
-/// Expands the environment variables in a path, and rejects an empty path.
-fn expand_path(text: &str) -> anyhow::Result<PathBuf> {
+/// Expands the environment variables in a path, and creates a check for it with `new_check`. Rejects
+/// an empty path.
+fn path_check(text: &str, new_check: impl FnOnce(PathBuf) -> Check) -> anyhow::Result<Check> {
     ensure!(!text.is_empty(), "expected a path, got an empty text");
-    Ok(expand_bracketed_variables(text)?.into())
+    let path = Expanded::bracketed(text)?;
+    Ok(new_check(path.secret().into()).mask(path.secret(), path.written()))
 }
 
 /// Deserializes the configuration key `path` into a readiness check, which passes while a file
@@ -356,8 +392,7 @@ fn deserialize_path_check<'de, D: Deserializer<'de>>(
 ) -> Result<Option<Check>, D::Error> {
     let text = Option::<String>::deserialize(deserializer)?;
     let Some(text) = text else { return Ok(None) };
-    let path = expand_path(&text).map_err(D::Error::custom)?;
-    Ok(Some(Check::path(path)))
+    path_check(&text, Check::path).map(Some).map_err(D::Error::custom)
 }
 
 /// For the schema: text, or the form with more keys

@@ -1,13 +1,14 @@
 //! Deserializes configuration values leniently: quoted numbers, environment variables, blank keys.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer};
+
+use super::variables::Expanded;
 
 /// Deserializes an optional string, and parses the string with `FromStr`.
 pub(super) fn deserialize_from_str<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
@@ -47,35 +48,18 @@ fn parse_scalar<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, 
 /// of environment variables.
 pub(super) fn deserialize_with_variables<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Option<String>, D::Error> {
+) -> Result<Option<Expanded>, D::Error> {
     let Some(text) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
-    replace_variables(&text, read_env_variable).map(Some).map_err(D::Error::custom)
-}
-
-/// Replaces `${NAME}` and `$(NAME)` in an address, URL or path with the values of environment
-/// variables. A plain `$NAME` is kept, because Redfish URLs contain parts such as `$metadata`.
-pub(super) fn expand_bracketed_variables(text: &str) -> anyhow::Result<String> {
-    let mut parts = text.split('$');
-    let mut expanded = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let with_dollar = format!("${part}");
-        if part.starts_with(['(', '{']) {
-            expanded +=
-                &replace_variables(&with_dollar, read_env_variable).map_err(anyhow::Error::msg)?;
-        } else {
-            expanded += &with_dollar;
-        }
-    }
-    Ok(expanded)
+    Expanded::new(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// Deserializes the node ID and expands its variables. A blank ID is an error, because the driver
 /// would then silently have no Node service.
 pub(super) fn deserialize_node_id<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Option<String>, D::Error> {
+) -> Result<Option<Expanded>, D::Error> {
     match deserialize_with_variables(deserializer)? {
-        Some(name) if !name.is_empty() => Ok(Some(name)),
+        Some(name) if !name.secret().is_empty() => Ok(Some(name)),
         _ => {
             Err(D::Error::custom("node_id is blank: expected the name of the node, or no such key"))
         }
@@ -108,10 +92,10 @@ pub(super) fn deserialize_taint_key<'de, D: Deserializer<'de>>(
 /// Deserializes the topology segments, and expands the environment variables in their values.
 pub(super) fn deserialize_segments<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<BTreeMap<String, String>, D::Error> {
-    let mut segments = BTreeMap::<String, String>::deserialize(deserializer)?;
-    for value in segments.values_mut() {
-        *value = replace_variables(value, read_env_variable).map_err(D::Error::custom)?;
+) -> Result<BTreeMap<String, Expanded>, D::Error> {
+    let mut segments = BTreeMap::new();
+    for (key, value) in BTreeMap::<String, String>::deserialize(deserializer)? {
+        segments.insert(key, Expanded::new(&value).map_err(D::Error::custom)?);
     }
     Ok(segments)
 }
@@ -126,83 +110,4 @@ pub(super) fn deserialize_uids<'de, D: Deserializer<'de>>(
     };
     let uids: Result<Vec<u32>, _> = uids.iter().map(|uid| parse_scalar(Some(uid))).collect();
     uids.map(Some)
-}
-
-fn read_env_variable(name: &str) -> Option<String> {
-    env::var(name).ok()
-}
-
-/// Replaces `$NAME`, `${NAME}` and `$(NAME)` with the value that `lookup` returns for the name. A
-/// `$` without a name is kept. Fails if a variable is not set, or a closing bracket is missing.
-fn replace_variables(
-    text: &str,
-    lookup: impl Fn(&str) -> Option<String>,
-) -> Result<String, String> {
-    let is_name_character = |character: char| character.is_ascii_alphanumeric() || character == '_';
-    let mut replaced = String::new();
-    let mut rest = text;
-    while let Some((before, after)) = rest.split_once('$') {
-        replaced.push_str(before);
-        let (name, after_variable) = match after.chars().next() {
-            Some(open @ ('{' | '(')) => {
-                let close = if open == '{' { '}' } else { ')' };
-                after[1..].split_once(close).ok_or_else(|| format!("{text:?} has no {close:?}"))?
-            }
-            _ => {
-                let name_end = after.find(|character| !is_name_character(character));
-                after.split_at(name_end.unwrap_or(after.len()))
-            }
-        };
-        if name.is_empty() {
-            replaced.push('$');
-        } else {
-            let Some(value) = lookup(name) else {
-                return Err(format!("the environment variable {name} is not set"));
-            };
-            replaced.push_str(&value);
-        }
-        rest = after_variable;
-    }
-    Ok(replaced + rest)
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// Replaces the variables in a text, in an environment that has only `NODE=node-1`.
-    fn replace_with_node_variable(text: &str) -> Result<String, String> {
-        replace_variables(text, |name| (name == "NODE").then(|| "node-1".to_owned()))
-    }
-
-    #[test]
-    fn environment_variables_in_config_values_are_expanded_and_an_unset_variable_is_an_error() {
-        for (text, expected) in [
-            ("$NODE", "node-1"),
-            ("${NODE}", "node-1"),
-            ("$(NODE)", "node-1"),
-            ("rack-$NODE.local", "rack-node-1.local"),
-            ("5 $", "5 $"),
-            ("plain", "plain"),
-        ] {
-            assert_eq!(replace_with_node_variable(text).unwrap(), expected);
-        }
-        assert_eq!(
-            replace_with_node_variable("$NODES").unwrap_err(),
-            "the environment variable NODES is not set"
-        );
-        assert_eq!(replace_with_node_variable("${NODE").unwrap_err(), "\"${NODE\" has no '}'");
-    }
-
-    proptest! {
-        #[test]
-        fn expanding_variables_in_random_text_never_panics_and_keeps_text_without_a_dollar_sign(text in ".{0,40}") {
-            let replaced = replace_with_node_variable(&text);
-            if !text.contains('$') {
-                prop_assert_eq!(replaced.unwrap(), text);
-            }
-        }
-    }
 }

@@ -1,18 +1,15 @@
 //! The actions that a check can perform, such as connecting to a port or running a command.
 
 use std::ffi::OsString;
-use std::io::{self, Read};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs};
 
 use grpc_socket::{Channel, ConnectOptions, Endpoint};
 use hyper::http::uri::Authority;
-use rustix::io::{ioctl_fionbio, retry_on_intr};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use rustix::fs::statvfs;
+use rustix::io::Errno;
 use tokio::sync::OwnedMutexGuard;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
@@ -21,6 +18,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::CheckResult;
 use super::blocking_call::{BlockingCallLock, run_blocking_call};
+use super::command::run_command;
 use super::network::{HttpCheck, connect};
 use crate::{CallError, Client, Mounts};
 
@@ -105,8 +103,8 @@ async fn check_path_exists(path: &Path, guard: OwnedMutexGuard<()>) -> CheckResu
     }
 }
 
-/// Checks that a filesystem is mounted at `path`. The filesystem must have `expected_fs_type`, if
-/// that type is given.
+/// Checks that a filesystem is mounted at `path`, and responds. The filesystem must have
+/// `expected_fs_type`, if that type is given.
 async fn check_mount(
     path: &Path,
     expected_fs_type: Option<&str>,
@@ -115,6 +113,12 @@ async fn check_mount(
     let owned_path = path.to_owned();
     let read_fs_type = move || {
         let mount_point = owned_path.canonicalize()?;
+        // A mount stays in the table after its FUSE or NFS server has died. Unlike `stat`, this
+        // call always reaches the server. A FUSE server without that call is alive too.
+        match statvfs(&mount_point) {
+            Ok(_) | Err(Errno::NOSYS) => {}
+            Err(error) => return Err(error.into()),
+        }
         Ok(Mounts::read()?.at(&mount_point).map(|mount| mount.fs_type.clone()))
     };
     let result = run_blocking_call(guard, read_fs_type).await;
@@ -147,87 +151,4 @@ async fn check_grpc_server(endpoint: &Endpoint, health_service: Option<&str>) ->
         Ok(_) => Err(format!("{endpoint} is not serving")),
         Err(error) => Err(format!("{endpoint}: {error}")),
     }
-}
-
-/// Runs a command in a new process group, and fails unless the command exits with 0. Dropping the
-/// future kills the process group. `guard` is held until the command has exited, so that the next
-/// run of the check cannot start a second command.
-async fn run_command(command: &[OsString], guard: OwnedMutexGuard<()>) -> CheckResult {
-    let (program, arguments) = command.split_first().ok_or("the command is empty")?;
-    let to_reason = |error: io::Error| format!("{}: {error}", program.display());
-    let child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .process_group(0)
-        .spawn()
-        .map_err(to_reason)?;
-    let group = ProcessGroup { id: Pid::from_child(&child), has_exited: Arc::default() };
-    let has_exited = Arc::clone(&group.has_exited);
-    let group_id = group.id;
-    let wait = move || wait_for_command(child, group_id, &has_exited);
-    let CommandOutput { status, stderr } =
-        run_blocking_call(guard, wait).await.map_err(to_reason)?;
-    if status.success() {
-        return Ok(());
-    }
-    match stderr.trim().lines().last() {
-        Some(last_line) => Err(format!("{}: {status}: {last_line}", program.display())),
-        None => Err(format!("{}: {status}", program.display())),
-    }
-}
-
-/// The exit status and the standard error of a finished command.
-struct CommandOutput {
-    status: ExitStatus,
-    stderr: String,
-}
-
-/// The process group of a running command and its child processes. Dropping this value kills the
-/// group.
-struct ProcessGroup {
-    id: Pid,
-    /// Whether the command has exited. After the exit, the kernel may give the group's ID to
-    /// another process, so `drop` must not kill that ID.
-    has_exited: Arc<Mutex<bool>>,
-}
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        // The lock is held during the kill, so that the waiting thread cannot reap the command and
-        // free its ID in the meantime.
-        let has_exited = self.has_exited.lock().unwrap_or_else(PoisonError::into_inner);
-        if !*has_exited {
-            let _ = kill_process_group(self.id, Signal::KILL);
-        }
-    }
-}
-
-/// Waits until a command exits, kills the processes that remain in its group, and returns the
-/// command's exit status and standard error.
-fn wait_for_command(
-    mut child: Child,
-    group_id: Pid,
-    has_exited: &Mutex<bool>,
-) -> io::Result<CommandOutput> {
-    // NOWAIT leaves the process as a zombie, so that the kernel cannot reuse its ID before the
-    // kill.
-    let without_reaping = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-    let _ = retry_on_intr(|| waitid(WaitId::Pid(group_id), without_reaping));
-    *has_exited.lock().unwrap_or_else(PoisonError::into_inner) = true;
-    let _ = kill_process_group(group_id, Signal::KILL);
-    let status = child.wait()?;
-    // If this process is PID 1 of a container, it inherits the command's orphans and must reap
-    // them.
-    while retry_on_intr(|| waitid(WaitId::Pgid(Some(group_id)), WaitIdOptions::EXITED)).is_ok() {}
-
-    let mut stderr = Vec::new();
-    if let Some(mut pipe) = child.stderr.take() {
-        // The read must not block, because a process that has left the group may keep the pipe
-        // open.
-        ioctl_fionbio(&pipe, true)?;
-        let _ = pipe.read_to_end(&mut stderr);
-    }
-    Ok(CommandOutput { status, stderr: String::from_utf8_lossy(&stderr).into_owned() })
 }
