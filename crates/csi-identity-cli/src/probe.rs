@@ -76,28 +76,27 @@ async fn call_probe(client: &Client) -> Result<ProbeResponse, CallError> {
     Ok(ProbeResponse { ready, faults })
 }
 
-/// Calls Probe until the driver is ready or returns a gRPC error. After the timeout, returns the
-/// driver's last response, or the last connection error if the driver never responded.
+/// Calls Probe until the driver is ready. After the timeout, returns the driver's last response or
+/// error, or the last connection error if the driver never responded.
 async fn wait_until_ready(query: &QueryFlags) -> Result<ProbeResponse, CallError> {
     let client = query.client();
     let mut last_result = Err(CallError::Timeout(query.timeout));
+    let is_from_driver = |result: &Result<ProbeResponse, CallError>| {
+        matches!(result, Ok(_) | Err(CallError::Status(_)))
+    };
     let final_result = async {
         loop {
-            let retry_delay = match call_probe(&client).await {
-                Ok(response) if response.is_not_ready() => {
-                    last_result = Ok(response);
-                    Duration::from_secs(1)
-                }
-                result @ (Ok(_) | Err(CallError::Status(_))) => return result,
-                Err(error) => {
-                    tracing::debug!("{error}");
-                    if last_result.is_err() {
-                        last_result = Err(error);
-                    }
-                    Duration::from_millis(100)
-                }
-            };
-            sleep(retry_delay).await;
+            let result = call_probe(&client).await;
+            match &result {
+                Ok(response) if !response.is_not_ready() => return result,
+                Ok(_) => {}
+                Err(error) => tracing::debug!("{error}"),
+            }
+            let has_responded = is_from_driver(&result);
+            if has_responded || !is_from_driver(&last_result) {
+                last_result = result;
+            }
+            sleep(Duration::from_millis(if has_responded { 1000 } else { 100 })).await;
         }
     };
     match timeout(query.timeout, final_result).await {

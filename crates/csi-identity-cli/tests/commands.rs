@@ -161,6 +161,21 @@ fn probe_command_with_wait_flag_retries_until_the_driver_is_ready() {
 }
 
 #[test]
+fn probe_command_with_wait_flag_retries_after_an_error_of_the_driver() {
+    let node = TestNode::new();
+    let file = node.path("ready");
+    let check = format!("{{name: file, path: {file}, interval: 100ms}}");
+    let _driver =
+        node.start_driver_with_config(&format!("checks: [{check}]\nwhile_starting: error"));
+    let wait = format!("probe --wait -e {}", node.socket());
+    run_until_connected(&format!("{wait} --timeout 1s")).assert_exit(1, &["NOT_READY"]);
+    let waiting = CliProcess::start(&format!("{wait} --timeout 30s -v"));
+    wait_for(|| waiting.stderr().contains("NOT_READY"));
+    fs::write(file, "").unwrap();
+    waiting.wait().assert_exit(0, &["ready"]);
+}
+
+#[test]
 fn a_closed_stdout_pipe_does_not_change_the_exit_code() {
     let node = TestNode::new();
     let _driver = node.start_driver();
