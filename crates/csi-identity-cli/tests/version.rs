@@ -13,7 +13,10 @@ fn dependencies_between_workspace_crates_require_the_workspace_version() {
     let lines: Vec<_> = manifest.lines().filter(|line| line.contains("path = \"crates/")).collect();
     assert!(!lines.is_empty());
     for line in lines {
-        assert!(line.contains(&format!("version = \"{VERSION}\"")), "expected {VERSION} in {line}");
+        // csi-testkit uses hidden modules of csi-manifests, which may change in any release.
+        let operator = if line.starts_with("csi-manifests") { "=" } else { "" };
+        let expected = format!("version = \"{operator}{VERSION}\"");
+        assert!(line.contains(&expected), "expected {expected} in {line}");
     }
 }
 

@@ -36,7 +36,7 @@ mod location;
 mod yaml_outline;
 
 // The hidden modules model the deployment of a driver. csi-testkit builds its rules on them, and
-// other crates should not use them.
+// requires the exact version of this crate, because they may change in any release.
 #[doc(hidden)]
 pub mod command_line;
 #[doc(hidden)]
