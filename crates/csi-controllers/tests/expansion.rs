@@ -368,3 +368,61 @@ async fn controller_modify_volume_gets_the_pvs_controller_modify_secret_or_else_
         );
     }
 }
+
+/// Sets the size that the PVC `data` requests.
+fn request_size(cluster: &TestCluster, size: &str) {
+    let spec = json!({"spec": {"resources": {"requests": {"storage": size}}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &spec);
+}
+
+/// Waits until the resizer has handed the expansion of the PVC `data` to `size` over to the kubelet.
+/// Then finishes the expansion as a kubelet before 1.31 does, which knows no resize status.
+async fn expand_on_old_node(cluster: &TestCluster, size: &str) {
+    eventually("the expansion waits for the kubelet", || {
+        let conditions = cluster.pvc("data")["status"]["conditions"].to_string();
+        pv_size(cluster, "data") == size && conditions.contains("FileSystemResizePending")
+    })
+    .await;
+    let status = json!({"capacity": {"storage": size}, "conditions": []});
+    cluster.api.patch("persistentvolumeclaims", "data", &json!({"status": status}));
+}
+
+#[tokio::test]
+async fn a_pvc_is_expanded_again_after_an_old_kubelet_has_left_its_resize_status() {
+    let cluster = start_resizer("2Gi").await;
+    cluster.run_controllers();
+    expand_on_old_node(&cluster, "2Gi").await;
+    request_size(&cluster, "3Gi");
+    expand_on_old_node(&cluster, "3Gi").await;
+    eventually("the resize status is removed", || {
+        resize_status_and_pv_size(&cluster, "data") == (Value::Null, json!("3Gi"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn without_expansion_recovery_the_resizer_removes_the_recovery_fields_and_writes_none() {
+    let mut cluster = start_resizer("1Gi").await;
+    cluster.set_flags("--feature-gates=RecoverVolumeExpansionFailure=false");
+    let status = json!({"status": {"allocatedResources": {"storage": "1Gi"}}});
+    cluster.api.patch("persistentvolumeclaims", "data", &status);
+    let has_recovery_field = |pvc: &Value| {
+        let fields = ["allocatedResources", "allocatedResourceStatuses"];
+        fields.iter().any(|field| !pvc["status"][field]["storage"].is_null())
+    };
+    cluster.run_controllers();
+    eventually("the field is removed", || !has_recovery_field(&cluster.pvc("data"))).await;
+
+    let earlier_versions = cluster.api.history("persistentvolumeclaims").len();
+    for size in ["2Gi", "3Gi"] {
+        request_size(&cluster, size);
+        expand_on_old_node(&cluster, size).await;
+    }
+    eventually("the PV forgets its old size", || {
+        let pv = cluster.api.get("persistentvolumes", "data").unwrap();
+        pv["metadata"]["annotations"][PRE_RESIZE_CAPACITY_ANNOTATION].is_null()
+    })
+    .await;
+    let history = cluster.api.history("persistentvolumeclaims");
+    assert!(!history[earlier_versions..].iter().any(has_recovery_field), "{history:?}");
+}

@@ -26,7 +26,7 @@ pub(super) fn watch_pvcs(
     context: &ControllerContext,
     watches: &mut SharedWatches,
     queue: &WorkQueue,
-    needs_work: fn(&PersistentVolumeClaim) -> bool,
+    needs_work: impl Fn(&PersistentVolumeClaim) -> bool + Send + Sync + 'static,
 ) {
     // Each node knows the names of its own PVs, so that not every node has to read every PVC.
     let local_pvs = WatchIndex::<()>::default();
@@ -62,14 +62,14 @@ pub(super) fn watch_pvcs(
 }
 
 /// Returns the ID of the PVC that a PV is bound to, or None if the PV is not bound.
-fn bound_pvc_id(pv: &PersistentVolume) -> Option<ObjectId> {
+pub(super) fn bound_pvc_id(pv: &PersistentVolume) -> Option<ObjectId> {
     let claim_ref = pv.spec.as_ref()?.claim_ref.as_ref()?;
     let is_bound = pv.status.as_ref()?.phase.as_deref() == Some("Bound");
     is_bound.then(|| ObjectId::from(claim_ref))
 }
 
 /// Returns the name of a PVC's PV, or an empty string if the PVC names no PV.
-fn pv_name(pvc: &PersistentVolumeClaim) -> &str {
+pub(super) fn pv_name(pvc: &PersistentVolumeClaim) -> &str {
     pvc.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
 }
 

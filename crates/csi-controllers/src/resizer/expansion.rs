@@ -12,6 +12,9 @@
 //!
 //! After a final error, the user can request another size. After a call with an unknown outcome,
 //! the same size is retried first, because the driver may still be working on it.
+//!
+//! With `RecoverVolumeExpansionFailure=false`, only the PVC's conditions show the progress, and each
+//! attempt uses the requested size.
 
 mod free_space;
 mod pvc_status;
@@ -24,14 +27,15 @@ use csi_proto::csi::v1::{CapacityRange, ControllerExpandVolumeRequest};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::Code;
 
 use self::pvc_status::{
     ExpansionProgress, PRE_RESIZE_CAPACITY_ANNOTATION, actual_size, expansion_patch,
-    has_reached_pv_capacity, is_refused_by_node, is_used_by_pod, needs_no_expansion,
-    next_target_size, pv_capacity,
+    has_reached_pv_capacity, is_refused_by_node, is_used_by_pod, needs_expansion_or_repair,
+    next_target_size, outdated_status_patch, pv_capacity,
 };
 use super::bound_pvcs::{self, patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
 use crate::api::client::PriorityMutex;
@@ -40,31 +44,81 @@ use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
+use crate::api::watch_index::WatchIndex;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::capacity_changes::CapacityChange;
+use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::{csi_conversion, secrets};
 
-/// Starts the reconciler that expands volumes. A watch of PVCs fills its work queue.
+/// Starts the reconciler that expands volumes. The watches of PVCs and PVs fill its work queue.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+    let filter = WorkFilter {
+        has_recovery: context.config.features.expansion_recovery,
+        annotated_pvs: WatchIndex::default(),
+    };
     let reconciler = ExpansionReconciler {
         context: context.clone(),
+        filter: filter.clone(),
         reservation_lock: PriorityMutex::default(),
         forbidden_warning: Once::new(),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
-    bound_pvcs::watch_pvcs(context, watches, &queue, |pvc| !needs_no_expansion(pvc));
+    filter.watch_pvs(context, watches, queue.clone());
+    bound_pvcs::watch_pvcs(context, watches, &queue, move |pvc| filter.needs_work(pvc));
     if context.driver.local_node().is_some() {
         // Any change to a PV of this node may have freed space for a waiting expansion.
         watches.pv_listeners.push(Box::new(move |_| queue.wake_all()));
     }
 }
 
+/// Decides from the watches alone which PVCs need the reconciler, so that a finished expansion costs
+/// no request.
+#[derive(Clone)]
+struct WorkFilter {
+    /// The feature gate `RecoverVolumeExpansionFailure`.
+    has_recovery: bool,
+    /// The PVs of this process that have the annotation with their old size.
+    annotated_pvs: WatchIndex<()>,
+}
+
+impl WorkFilter {
+    fn needs_work(&self, pvc: &PersistentVolumeClaim) -> bool {
+        needs_expansion_or_repair(pvc, self.has_recovery)
+            || self.annotated_pvs.get(bound_pvcs::pv_name(pvc)).is_some()
+    }
+
+    /// Adds the watch listener that updates `annotated_pvs`.
+    fn watch_pvs(
+        &self,
+        context: &ControllerContext,
+        watches: &mut SharedWatches,
+        queue: WorkQueue,
+    ) {
+        let annotated_pvs = self.annotated_pvs.clone();
+        let driver = Arc::clone(&context.driver);
+        watches.pv_listeners.push(Box::new(move |event| {
+            let is_new = annotated_pvs.update(event, |pv| {
+                let is_annotated = pv.annotations().contains_key(PRE_RESIZE_CAPACITY_ANNOTATION);
+                (is_annotated && driver.owner_of_pv(pv) == ObjectOwner::ThisProcess).then_some(())
+            });
+            // The watch of PVCs may have shown the PVC before this annotation was known.
+            if is_new
+                && let Event::Apply(pv) | Event::InitApply(pv) = event
+                && let Some(pvc_id) = bound_pvcs::bound_pvc_id(pv)
+            {
+                queue.add(pvc_id);
+            }
+        }));
+    }
+}
+
 /// The reconciler that expands the volume of each PVC that requests a larger size.
 struct ExpansionReconciler {
     context: ControllerContext,
+    filter: WorkFilter,
     /// The lock that is held while the resizer checks the free space for an expansion and writes
     /// the new size into the PV, so that two expansions cannot both count on the same free space.
     reservation_lock: PriorityMutex<()>,
@@ -90,7 +144,7 @@ impl Reconciler for ExpansionReconciler {
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, driver_watch, config, .. } = &self.context;
         let pvc = &id.read_object(client).await?;
-        if needs_no_expansion(pvc) {
+        if !self.filter.needs_work(pvc) {
             return Ok(());
         }
         let Some(pv) = &read_managed_pv(&self.context, pvc).await? else { return Ok(()) };
@@ -104,6 +158,12 @@ impl Reconciler for ExpansionReconciler {
             patch_pv(client, pv, patch).await?;
             self.on_volume_expanded(pv, pv_capacity(pv).unwrap_or(&Quantity::default()));
         }
+        let repaired_pvc = match outdated_status_patch(pvc, pv, config.features.expansion_recovery)
+        {
+            Some(patch) => Some(patch_pvc_status(client, pvc, patch).await?),
+            None => None,
+        };
+        let pvc = repaired_pvc.as_ref().unwrap_or(pvc);
         let has_controller_expansion = driver.has_capability(ControllerCapability::ExpandVolume);
         let Some(size) = next_target_size(pvc, pv, has_controller_expansion) else { return Ok(()) };
         // This check fails for the kinds of in-tree PVs that need the upstream sidecar.
@@ -297,7 +357,7 @@ impl ExpansionReconciler {
         target: ExpansionTarget<'_>,
     ) -> Result<PersistentVolumeClaim, ReconcileError> {
         let ControllerContext { client, events, .. } = &self.context;
-        let patch = expansion_patch(target.pvc, target.size, ExpansionProgress::Begun);
+        let patch = self.progress_patch(target.pvc, target.size, ExpansionProgress::Begun);
         let updated_pvc = patch_pvc_status(client, target.pvc, patch).await?;
         let message = format!("Expanding volume {}", target.pv.name_any());
         events.emit_normal(updated_pvc.object_ref(&()), "Resizing", &message);
@@ -322,7 +382,7 @@ impl ExpansionReconciler {
         if needs_node_expansion {
             // This patch is not repeated after a conflict, because the kubelet may have finished
             // the expansion already.
-            let pvc_patch = expansion_patch(pvc, size, ExpansionProgress::NodePending);
+            let pvc_patch = self.progress_patch(pvc, size, ExpansionProgress::NodePending);
             patch_pvc_status(client, pvc, pvc_patch).await?;
             let message = "The kubelet has to expand the volume on the node";
             events.emit_normal(pvc.object_ref(&()), "FileSystemResizeRequired", message);
@@ -342,8 +402,19 @@ impl ExpansionReconciler {
         target: ExpansionTarget<'_>,
         progress: ExpansionProgress<'_>,
     ) -> Result<(), ReconcileError> {
-        let build_patch = |pvc: &PersistentVolumeClaim| expansion_patch(pvc, target.size, progress);
+        let build_patch =
+            |pvc: &PersistentVolumeClaim| self.progress_patch(pvc, target.size, progress);
         save_call_result(&self.context.client, target.pvc, build_patch).await
+    }
+
+    /// Builds the patch of a PVC's status for a stage of its expansion to `size`.
+    fn progress_patch(
+        &self,
+        pvc: &PersistentVolumeClaim,
+        size: &Quantity,
+        progress: ExpansionProgress<'_>,
+    ) -> Value {
+        expansion_patch(pvc, size, progress, self.context.config.features.expansion_recovery)
     }
 
     /// Logs a finished expansion, and triggers an update of the CSIStorageCapacity objects.

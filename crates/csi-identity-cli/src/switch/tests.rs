@@ -285,11 +285,16 @@ fn switch_command_needs_a_confirmation_flag_to_replace_sidecars_of_drivers_with_
 }
 
 #[test]
-fn switch_command_mentions_the_recover_volume_expansion_failure_feature_for_resizers_older_than_v1_13()
- {
-    for (resizer, is_named) in [("csi-resizer:v1.12.0", true), ("csi-resizer:v1.13.0", false)] {
-        let summary = switch(&chart(&[resizer]), "").summary;
-        assert_eq!(summary.contains("RecoverVolumeExpansionFailure"), is_named, "{summary}");
+fn switch_command_keeps_expansion_recovery_off_for_a_resizer_that_has_it_off() {
+    let gate = "RecoverVolumeExpansionFailure=false";
+    for (resizer, is_off) in [
+        ("csi-resizer:v1.12.0", true),
+        ("csi-resizer:v1.13.0", false),
+        (&format!("csi-resizer:v1.13.0 --feature-gates={gate}"), true),
+    ] {
+        let output = switch(&chart(&[resizer]), "");
+        assert_eq!(output.containers()[0]["image"], IMAGE);
+        assert_eq!(output.text.contains(gate), is_off, "{resizer}");
     }
 }
 

@@ -116,7 +116,7 @@ impl<'a> Replacement<'a> {
             let note = format!("{name} keeps the defaults of its version: {arguments}");
             self.notes.changes.push(note);
         }
-        self.note_version_differences(version, flags);
+        self.note_unknown_version(version);
         Ok(())
     }
 
@@ -138,17 +138,10 @@ impl<'a> Replacement<'a> {
         self.spec["command"] = command.into();
     }
 
-    /// Adds messages for the user if csi-identity may behave differently from the replaced
-    /// `version` of the upstream sidecar, and no added flag corrects the difference.
-    fn note_version_differences(&mut self, version: Version, flags: &ContainerFlags) {
+    /// Adds a message for the user if the defaults of the replaced `version` of the upstream sidecar
+    /// are unknown.
+    fn note_unknown_version(&mut self, version: Version) {
         let name = self.name;
-        let recovery_gate = "RecoverVolumeExpansionFailure";
-        let sets_recovery_gate = flags.feature_gates().any(|(gate, _)| gate == recovery_gate);
-        if self.job == Job::Resizer && version < (1, 13, 0) && !sets_recovery_gate {
-            let note =
-                format!("{name} gets {recovery_gate}=true, which was off by default before v1.13");
-            self.notes.changes.push(note);
-        }
         let (_, newest) = self.job.known_versions();
         if version > newest {
             let (major, minor, _) = newest;

@@ -16,6 +16,9 @@ pub(crate) struct FeatureGates {
     /// Whether an expanded PV keeps its old size in an annotation until the kubelet has expanded
     /// the filesystem.
     pub(crate) annotate_resize: bool,
+    /// Whether the status of a PVC records the target size and the stage of an expansion, which
+    /// lets a user lower the request after a failure.
+    pub(crate) expansion_recovery: bool,
     /// Whether an error in the status of a VolumeAttachment includes the gRPC code.
     pub(crate) attachment_error_codes: bool,
     /// Whether a leader releases its Leases when the process stops, instead of letting them expire.
@@ -32,6 +35,7 @@ impl FeatureGates {
             group_snapshots: true,
             pv_finalizer: true,
             annotate_resize: true,
+            expansion_recovery: true,
             attachment_error_codes: true,
             release_lease_on_exit: true,
         };
@@ -55,14 +59,13 @@ impl FeatureGates {
             ("CSIVolumeGroupSnapshot", _) => self.group_snapshots = is_on,
             ("HonorPVReclaimPolicy", _) => self.pv_finalizer = is_on,
             ("AnnotateFsResize", _) => self.annotate_resize = is_on,
+            ("RecoverVolumeExpansionFailure", _) => self.expansion_recovery = is_on,
             ("MutableCSINodeAllocatableCount", _) => self.attachment_error_codes = is_on,
             ("ReleaseLeaderElectionOnExit", _) => self.release_lease_on_exit = is_on,
-            ("CrossNamespaceVolumeDataSource" | "AllAlpha", false)
-            | ("RecoverVolumeExpansionFailure" | "AllBeta", true) => {}
+            ("CrossNamespaceVolumeDataSource" | "AllAlpha", false) | ("AllBeta", true) => {}
             ("CrossNamespaceVolumeDataSource", true) => {
                 return Err("for sources in other namespaces, keep the upstream csi-provisioner");
             }
-            ("RecoverVolumeExpansionFailure", false) => return Err("it is always on"),
             ("AllAlpha" | "AllBeta", _) => return Err("set each gate by its name"),
             _ => return Err("the controllers have no such feature"),
         }

@@ -1,4 +1,8 @@
 //! Reads the state of an expansion from a PVC, and builds the patches that update the PVC's status.
+//!
+//! The *recovery fields* are `status.allocatedResources` and `status.allocatedResourceStatuses`.
+//! API servers before 1.32 drop them. Kubelets before 1.31 and resizers before v1.13 do not update
+//! them, but newer kubelets trust them. So they must never stay outdated.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -62,12 +66,21 @@ fn allocated_size(pvc: &PersistentVolumeClaim) -> Option<&Quantity> {
     pvc.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE_RESOURCE)
 }
 
-/// Returns whether the resizer can ignore a PVC. That is true if the PVC has no volume yet, or if
-/// its volume is large enough and the PVC's status shows no earlier expansion.
-pub(super) fn needs_no_expansion(pvc: &PersistentVolumeClaim) -> bool {
-    let Some(actual_bytes) = actual_size(pvc).and_then(quantity_to_bytes) else { return true };
-    let requested_bytes = requested_size(pvc).and_then(quantity_to_bytes);
-    requested_bytes <= Some(actual_bytes) && allocated_size(pvc).is_none()
+/// Returns whether a PVC alone shows work for the resizer: it requests more than the size of its
+/// volume, or its recovery fields may be outdated.
+pub(super) fn needs_expansion_or_repair(pvc: &PersistentVolumeClaim, has_recovery: bool) -> bool {
+    let Some(actual_bytes) = actual_size(pvc).and_then(quantity_to_bytes) else { return false };
+    let requests_more = requested_size(pvc).and_then(quantity_to_bytes) > Some(actual_bytes);
+    requests_more || if has_recovery { is_with_kubelet(pvc) } else { has_recovery_fields(pvc) }
+}
+
+/// Returns whether the resize status of a PVC says that it is the kubelet's turn.
+fn is_with_kubelet(pvc: &PersistentVolumeClaim) -> bool {
+    resize_status(pvc).is_some_and(|status| status.starts_with("NodeResize"))
+}
+
+fn has_recovery_fields(pvc: &PersistentVolumeClaim) -> bool {
+    allocated_size(pvc).is_some() || resize_status(pvc).is_some()
 }
 
 /// Returns the size in the spec of a PV.
@@ -142,8 +155,7 @@ pub(super) fn next_target_size<'a>(
         let pv_lacks_last_target = quantity_to_bytes(last_target) > Some(pv_bytes);
         return (!is_pv_large_enough && pv_lacks_last_target).then_some(last_target);
     }
-    // API servers before 1.32 do not store the resize status, so only the condition shows that the
-    // kubelet has to continue.
+    // Without the recovery fields, only the condition shows that the kubelet has to continue.
     if status.is_none() && is_pv_large_enough && has_condition(FILESYSTEM_PENDING_CONDITION) {
         return None;
     }
@@ -157,13 +169,39 @@ pub(super) fn next_target_size<'a>(
     Some(if must_finish_last_target { last_target } else { requested })
 }
 
-/// Builds the merge patch that writes the progress of an expansion into a PVC's status.
+/// Builds the merge patch that removes outdated recovery fields from a PVC's status, or returns
+/// `None` if the PVC has none.
+///
+/// If `has_recovery` is false, both fields are outdated, because nothing updates them. Otherwise,
+/// the resize status is outdated if an old kubelet has finished the expansion without clearing it.
+pub(super) fn outdated_status_patch(
+    pvc: &PersistentVolumeClaim,
+    pv: &PersistentVolume,
+    has_recovery: bool,
+) -> Option<Value> {
+    let mut patch = json!({
+        "metadata": {"resourceVersion": pvc.metadata.resource_version},
+        "status": {"allocatedResourceStatuses": {STORAGE_RESOURCE: null}},
+    });
+    if !has_recovery {
+        patch["status"]["allocatedResources"] = json!({STORAGE_RESOURCE: null});
+        return has_recovery_fields(pvc).then_some(patch);
+    }
+    let has_reached_target = actual_size(pvc).and_then(quantity_to_bytes)
+        >= allocated_size(pvc).and_then(quantity_to_bytes);
+    let is_finished = has_reached_target && has_reached_pv_capacity(pvc, pv);
+    (is_with_kubelet(pvc) && is_finished).then_some(patch)
+}
+
+/// Builds the merge patch that writes the progress of an expansion into a PVC's status. The patch
+/// has the recovery fields only if `has_recovery` is true.
 ///
 /// The patch contains the PVC's resource version, so it fails if the PVC has changed since.
 pub(super) fn expansion_patch(
     pvc: &PersistentVolumeClaim,
     size: &Quantity,
     progress: ExpansionProgress<'_>,
+    has_recovery: bool,
 ) -> Value {
     let condition = |type_, message| PvcCondition { type_, reason: None, message };
     let resizing = || condition(RESIZING_CONDITION, None);
@@ -201,12 +239,12 @@ pub(super) fn expansion_patch(
             "resourceVersion": pvc.metadata.resource_version,
             "annotations": {NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: is_finished.then_some("true")},
         },
-        "status": {
-            "conditions": conditions,
-            "allocatedResources": {STORAGE_RESOURCE: new_allocated_size},
-            "allocatedResourceStatuses": {STORAGE_RESOURCE: new_resize_status},
-        },
+        "status": {"conditions": conditions},
     });
+    if has_recovery {
+        patch["status"]["allocatedResources"] = json!({STORAGE_RESOURCE: new_allocated_size});
+        patch["status"]["allocatedResourceStatuses"] = json!({STORAGE_RESOURCE: new_resize_status});
+    }
     if is_finished {
         patch["status"]["capacity"] = json!({STORAGE_RESOURCE: size});
     }
@@ -299,14 +337,38 @@ mod tests {
     }
 
     #[test]
-    fn the_resizer_skips_a_pvc_that_is_unbound_or_has_never_requested_a_larger_size() {
-        assert!(needs_no_expansion(&bound_pvc("1Gi", "1Gi", "", "")));
-        assert!(!needs_no_expansion(&bound_pvc("2Gi", "1Gi", "", "")));
-        // The kubelet has finished, but the PV may still have the annotation with the old size.
-        assert!(!needs_no_expansion(&bound_pvc("2Gi", "2Gi", "2Gi", "")));
-        let mut pending = bound_pvc("1Gi", "", "", "");
-        pending.status.as_mut().unwrap().capacity = None;
-        assert!(needs_no_expansion(&pending));
+    fn a_resize_status_is_outdated_only_if_the_kubelet_has_finished_the_expansion() {
+        for (actual, allocated, resize_status, pv_size, is_outdated) in [
+            ("2G", "2G", "NodeResizePending", "2G", true),
+            ("2G", "2G", "NodeResizeInProgress", "2G", true),
+            // The driver has rounded the size up.
+            ("2Gi", "2G", "NodeResizePending", "2Gi", true),
+            ("2G", "2G", "", "2G", false),
+            ("1G", "2G", "NodeResizePending", "2G", false),
+            // The PV was restored with its old size.
+            ("1G", "2G", "NodeResizePending", "1G", false),
+            ("1G", "2G", "ControllerResizeInProgress", "1G", false),
+        ] {
+            let pvc = bound_pvc("3G", actual, allocated, resize_status);
+            let patch = outdated_status_patch(&pvc, &pv_with_capacity(pv_size), true);
+            assert_eq!(patch.is_some(), is_outdated, "{actual} {resize_status} {pv_size}");
+        }
+    }
+
+    #[test]
+    fn a_pvc_needs_work_only_if_it_requests_more_or_its_recovery_fields_may_be_outdated() {
+        for (requested, actual, allocated, resize_status, with_recovery, without_recovery) in [
+            ("1Gi", "1Gi", "", "", false, false),
+            ("2Gi", "1Gi", "", "", true, true),
+            ("2Gi", "2Gi", "2Gi", "", false, true),
+            ("2Gi", "2Gi", "2Gi", "NodeResizePending", true, true),
+            // The PVC is not bound.
+            ("1Gi", "", "", "", false, false),
+        ] {
+            let pvc = bound_pvc(requested, actual, allocated, resize_status);
+            assert_eq!(needs_expansion_or_repair(&pvc, true), with_recovery, "{pvc:?}");
+            assert_eq!(needs_expansion_or_repair(&pvc, false), without_recovery, "{pvc:?}");
+        }
     }
 
     #[test]
@@ -332,7 +394,9 @@ mod tests {
                 [(ExpansionProgress::Begun, keeps_error), (ExpansionProgress::NodePending, true)]
             {
                 assert_eq!(
-                    expansion_patch(&pvc, &size, progress).to_string().contains("NodeResizeError"),
+                    expansion_patch(&pvc, &size, progress, true)
+                        .to_string()
+                        .contains("NodeResizeError"),
                     keeps_error
                 );
             }
@@ -369,7 +433,7 @@ mod tests {
             ),
             (ExpansionProgress::Finished, Value::Null, ""),
         ] {
-            let mut patch = expansion_patch(&pvc, &size, progress);
+            let mut patch = expansion_patch(&pvc, &size, progress, true);
             let Value::Array(written) = patch["status"]["conditions"].take() else { panic!() };
             assert_eq!(written[0]["type"], "ModifyingVolume");
             let written: Vec<_> = written[1..]
