@@ -21,7 +21,7 @@ INFO = "OK", {"type": "CSIPlugin", "name": NAME, "endpoint": HOST_PATH, "support
 # The intended differences: a row of docs/explanation/upstream.md, the upstream result and our result
 DIFFERENCES = {
     "The registration socket is created": (0o700, 0o600),
-    "Another registrar uses the registration socket": (OK, (404, "registration socket does not exist")),
+    "Another registrar uses the registration socket": ("the socket is gone", "the socket listens"),
     "A restarted kubelet calls GetInfo while the driver is down": ((INFO, True), (("UNAVAILABLE", {}), False)),
     # Regular expressions for the body, by the driver's state
     "Probe fails, hangs or cannot connect": (
@@ -98,12 +98,15 @@ def test_sigterm_removes_the_registration_socket(registered):
     assert list(registered.registry.iterdir()) == []
 
 
-def test_a_second_registrar_replaces_the_socket_or_waits(registered, expected, side):
+def test_a_second_registrar_replaces_the_socket_or_waits(registered, expected):
     registered.start_registrar()
-    assert_soon(lambda: registered.get(REGISTRAR), expected["Another registrar uses the registration socket"])
+    assert_soon(lambda: registered.get(REGISTRAR), OK)
     registered.registrar.terminate()
     registered.registrar.wait(15)
-    assert_soon(lambda: accepts(registered.registration), side == "ours")
+    assert_soon(
+        lambda: "the socket listens" if accepts(registered.registration) else "the socket is gone",
+        expected["Another registrar uses the registration socket"],
+    )
 
 
 def test_get_info_succeeds_or_removes_the_socket_while_the_driver_is_down(registered, expected):

@@ -223,6 +223,7 @@ fn the_registrar_sidecar_exits_if_it_cannot_create_its_socket_unless_another_reg
     wait_for_registration_state(&old_registrar, "waiting_for_kubelet");
     let new_registrar = start_registrar(&node);
     wait_for_registration_state(&new_registrar, "blocked");
+    assert_eq!(new_registrar.http_get("/healthz").status, 200);
     old_registrar.stop();
     wait_for_registration_state(&new_registrar, "waiting_for_kubelet");
     new_registrar.stop();

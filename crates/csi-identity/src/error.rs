@@ -1,5 +1,7 @@
 //! The errors that stop a driver or an agent, and the error for invalid values.
 
+use crate::text::shorten;
+
 /// Error returned by [`Plugin::run`](crate::Plugin::run) and [`Agent::run`](crate::Agent::run).
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -42,7 +44,7 @@ pub enum Error {
 pub struct InvalidValue {
     /// The kind of value, such as `driver name`.
     what: &'static str,
-    /// The rejected value.
+    /// The rejected value, which is shortened for the log.
     value: String,
     /// A description of the valid values, such as `1 to 63 characters`.
     expected: &'static str,
@@ -50,12 +52,23 @@ pub struct InvalidValue {
 
 impl InvalidValue {
     pub(crate) fn new(what: &'static str, value: &str, expected: &'static str) -> Self {
-        Self { what, value: value.to_owned(), expected }
+        Self { what, value: shorten(value.to_owned()), expected }
     }
 
     /// Makes the message quote `shown` instead of the rejected value, which may be a secret.
     #[doc(hidden)]
     pub fn quoting(self, shown: &str) -> Self {
         Self { value: shown.to_owned(), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::PluginName;
+
+    #[test]
+    fn the_error_for_a_long_value_is_short() {
+        let error = "x".repeat(50_000).parse::<PluginName>().unwrap_err().to_string();
+        assert!(error.len() < 1200 && error.contains("x [...] x"), "{error}");
     }
 }

@@ -26,12 +26,14 @@ pub fn printable(text: &str) -> String {
 
 /// Escapes a text like [`printable`], and shortens it to 1,024 bytes for a log line, an event or a
 /// status.
-///
-/// The middle of the text is removed, because an error message has its subject at the start and its
-/// cause at the end.
 #[doc(hidden)]
 pub fn printable_line(text: &str) -> String {
-    let line = printable(text);
+    shorten(printable(text))
+}
+
+/// Shortens a text to [`MAX_LINE_LEN`]. The middle of the text is removed, because an error message
+/// has its subject at the start and its cause at the end.
+pub(crate) fn shorten(line: String) -> String {
     if line.len() <= MAX_LINE_LEN {
         return line;
     }

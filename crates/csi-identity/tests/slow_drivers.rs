@@ -9,13 +9,13 @@ use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
 use csi_identity::proto::csi::v1::node_server::{Node as NodeService, NodeServer};
 use csi_identity::proto::csi::v1::*;
 use csi_identity::{Agent, AgentOptions, Listener, Readiness, RegistrationState, ServeOptions};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::health::http_get;
 use crate::registration::TestNode;
-use crate::{eventually, wait_until};
+use crate::{TEST_TIMEOUT, eventually, wait_until};
 
 /// The way in which one gRPC method of the test driver [`SlowDriver`] misbehaves: it is slow, or it
 /// fails.
@@ -27,6 +27,8 @@ enum Behaviour {
     Fails,
     /// The first call of the method hangs, and later calls succeed immediately.
     HangsOnce,
+    /// The method panics, so the server resets the call.
+    Panics,
 }
 
 /// A delay for a gRPC method of the test driver that is longer than any test waits, so that the
@@ -61,6 +63,7 @@ impl SlowDriver {
             match self.behaviour {
                 Behaviour::SucceedsAfter(delay) => sleep(delay).await,
                 Behaviour::Fails => return Err(Status::internal("login failed")),
+                Behaviour::Panics => panic!("on purpose"),
                 Behaviour::HangsOnce => {
                     if self.call_times.lock().unwrap().len() == 1 {
                         pending::<()>().await;
@@ -234,4 +237,13 @@ async fn a_registrar_that_imitates_upstream_stops_if_get_plugin_info_hangs_beyon
     let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
     let error = agent.run_until(pending()).await.unwrap_err();
     assert!(error.to_string().contains("no answer within 1m 30s"), "{error}");
+}
+
+#[tokio::test]
+async fn a_registrar_that_imitates_upstream_stops_if_the_driver_resets_get_plugin_info() {
+    let node = TestNode::new();
+    SlowDriver::start(&node, "GetPluginInfo", Behaviour::Panics);
+    let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
+    let error = timeout(TEST_TIMEOUT, agent.run_until(pending())).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("no answer: "), "{error}");
 }

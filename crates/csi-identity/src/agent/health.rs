@@ -23,6 +23,8 @@
 mod connections;
 
 use std::convert::Infallible;
+use std::os::unix::fs::FileTypeExt;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -42,6 +44,7 @@ use tokio::time::timeout;
 use self::connections::BusyFlag;
 pub(crate) use self::connections::bind;
 use crate::agent::prober::{Prober, is_alive, is_ready};
+use crate::agent::registration::registration_socket_name;
 use crate::{AgentOptions, AgentStatus, Metrics, RegistrationState};
 
 /// How long an HTTP client may take to send the headers of a request. The same timeout closes an
@@ -58,6 +61,8 @@ pub(crate) struct HealthServer {
     prober: Arc<Prober>,
     /// The driver's registration status, or `None` if registration is off.
     registration: Option<watch::Receiver<AgentStatus>>,
+    /// The directory of the registration socket.
+    registry_directory: PathBuf,
     metrics_path: String,
     /// Whether `/healthz` only checks that the registration socket exists, instead of calling
     /// Probe.
@@ -94,6 +99,7 @@ impl HealthServer {
         Self {
             prober,
             registration,
+            registry_directory: options.plugin_registration_path.clone(),
             metrics_path: options.metrics_path.clone(),
             healthz_of_registration: options.healthz_of_registration,
             restart_reason: OnceLock::new(),
@@ -145,9 +151,7 @@ impl HealthServer {
         let path = request.uri().path();
         self.yield_to_other_clients(path).await;
         let result = match path {
-            "/healthz" if self.healthz_of_registration => {
-                check_registration_socket(self.registration_status())
-            }
+            "/healthz" if self.healthz_of_registration => self.check_registration_socket(),
             "/healthz" | "/livez" => self.check_driver(path).await,
             "/readyz" => self.include_agent_checks(self.check_driver(path).await),
             "/healthz/leader-election" => self.check_controllers(),
@@ -179,6 +183,28 @@ impl HealthServer {
     /// Returns the current registration status, or `None` if registration is off.
     fn registration_status(&self) -> Option<AgentStatus> {
         self.registration.as_ref().map(|status| status.borrow().clone())
+    }
+
+    /// Returns the result of node-driver-registrar's `/healthz`, which passes if the registration
+    /// socket exists.
+    ///
+    /// The socket of another registrar counts, because a rolling update with `maxSurge` stops that
+    /// registrar only when this one is ready.
+    fn check_registration_socket(&self) -> HealthResult {
+        let exists = match self.registration_status() {
+            Some(AgentStatus {
+                state: RegistrationState::Blocked, driver: Some(driver), ..
+            }) => {
+                let path = self.registry_directory.join(registration_socket_name(&driver));
+                path.metadata().is_ok_and(|file| file.file_type().is_socket())
+            }
+            status => check_registration(status).code != StatusCode::NOT_FOUND,
+        };
+        if exists {
+            return HealthResult::ok();
+        }
+        // node-driver-registrar returns the same message.
+        HealthResult::new(StatusCode::NOT_FOUND, "registration socket does not exist")
     }
 
     /// Calls the driver's Probe, and converts the response into the result of the HTTP endpoint
@@ -292,17 +318,6 @@ fn check_registration(status: Option<AgentStatus>) -> HealthResult {
         }
     };
     HealthResult::new(code, status.to_string())
-}
-
-/// Returns the result of node-driver-registrar's `/healthz`, which passes if the registration
-/// socket exists.
-fn check_registration_socket(status: Option<AgentStatus>) -> HealthResult {
-    if check_registration(status).code == StatusCode::NOT_FOUND {
-        // node-driver-registrar returns the same message.
-        HealthResult::new(StatusCode::NOT_FOUND, "registration socket does not exist")
-    } else {
-        HealthResult::ok()
-    }
 }
 
 fn http_response(

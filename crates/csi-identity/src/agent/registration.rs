@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use crate::PluginName;
 use crate::text::one_line;
 
+pub(crate) use driver_check::registration_socket_name;
 pub(crate) use registrar::Registrar;
 
 /// The delay before the registration is retried after the kubelet's first refusal.

@@ -15,6 +15,7 @@
 //! and an error, a timeout or an invalid name ends the check. The driver is then offered at once, and
 //! only the kubelet judges NodeGetInfo.
 
+use std::fmt;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -282,7 +283,7 @@ impl DriverCheck {
         let client = Client::with_channel(channel.clone(), timeout).count_in(&self.prober.metrics);
         let info = match client.plugin_info().await {
             Ok(info) => info,
-            Err(error @ (CallError::Status(_) | CallError::Timeout(_)))
+            Err(error @ (CallError::Status(_) | CallError::Timeout(_) | CallError::Lost(_)))
                 if self.imitates_upstream =>
             {
                 let result = error.to_string();
@@ -419,7 +420,7 @@ pub(super) fn host_registry_directory(host_path: &Endpoint) -> Option<String> {
 }
 
 /// Returns the file name of a driver's registration socket.
-pub(super) fn registration_socket_name(driver_name: &PluginName) -> String {
+pub(crate) fn registration_socket_name(driver_name: &impl fmt::Display) -> String {
     format!("{driver_name}-reg.sock")
 }
 
