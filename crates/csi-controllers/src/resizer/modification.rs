@@ -9,6 +9,7 @@ mod pvc_status;
 
 use std::sync::Arc;
 
+use csi_identity::printable_line;
 use csi_proto::csi::v1::ControllerModifyVolumeRequest;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::{Resource, ResourceExt};
@@ -102,7 +103,7 @@ impl ModificationReconciler {
         let result =
             driver_client.call(driver_client.controller().controller_modify_volume(request)).await;
         if let Err(ReconcileError::Driver(code, error_message)) = &result {
-            let status = Status::new(*code, error_message);
+            let status = Status::new(*code, printable_line(error_message));
             self.save_progress(pvc, class_name, ModificationProgress::Failed(&status)).await?;
             // Retries are rare until the user names another class. If there is a Secret, the normal
             // backoff applies, because some drivers return this code for a wrong key in the Secret.
