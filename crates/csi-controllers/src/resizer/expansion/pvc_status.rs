@@ -142,12 +142,16 @@ pub(super) fn next_target_size<'a>(
     }
     let requested = requested_size(pvc)?;
     let requested_bytes = quantity_to_bytes(requested)?;
-    if requested_bytes <= quantity_to_bytes(actual_size(pvc)?)? {
+    let actual_bytes = quantity_to_bytes(actual_size(pvc)?)?;
+    if requested_bytes <= actual_bytes {
         return None;
     }
     let pv_bytes = quantity_to_bytes(pv_capacity(pv)?)?;
     let is_pv_large_enough = pv_bytes >= requested_bytes;
-    let last_target = allocated_size(pvc).unwrap_or(requested);
+    // A target that the volume has reached must not be repeated, or the PVC would never grow.
+    let unfinished_target =
+        allocated_size(pvc).filter(|size| quantity_to_bytes(size) > Some(actual_bytes));
+    let last_target = unfinished_target.unwrap_or(requested);
     let has_condition = |type_| pvc_conditions::find_true_condition(pvc, type_).is_some();
     let status = resize_status(pvc);
 
@@ -312,6 +316,8 @@ mod tests {
             ("2G", "1G", "2G", "ControllerResizeInProgress", "2G", "2G", "2G"),
             ("2G", "1G", "3G", "ControllerResizeInProgress", "3G", "3G", "2G"),
             ("2G", "1G", "3G", "NodeResizePending", "3G", "", ""),
+            // The driver has rounded the last size up, and the user now requests that size.
+            ("10Gi", "10G", "10G", "", "10Gi", "10Gi", "10Gi"),
             // The user has lowered the request to the current size.
             ("1G", "1G", "3G", "ControllerResizeInfeasible", "1G", "", ""),
         ] {
