@@ -11,7 +11,7 @@ from harness.cluster import kubectl, until
 from harness.objects import attachments, get, is_registered, volume_of
 from harness.processes import BUILT, INTEROP
 from harness.scripted import SIDECARS
-from harness.workloads import create, wait_until_ready
+from harness.workloads import create, wait_for_snapshot, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("add_ons")
 
@@ -76,7 +76,7 @@ def test_in_place_of_the_sidecars_of_another_controller(driver):
     create("cloud", "scripted", "1Gi")
     wait_until_ready("cloud", seconds=120)
     took = time.monotonic() - began
-    kubectl("wait --for=jsonpath={.status.readyToUse}=true volumesnapshot/scripted --timeout=60s")
+    wait_for_snapshot("scripted")
     create(
         "restored",
         "scripted",

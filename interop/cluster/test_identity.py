@@ -15,7 +15,7 @@ import pytest
 from harness import cluster, loop
 from harness.cluster import NODE, Json, api, kubectl, until
 from harness.leftovers import nothing_is_left
-from harness.objects import PODS, get, is_registered
+from harness.objects import PODS, capacities, get, is_registered
 from harness.processes import BUILT, agent, resident_bytes_of
 from harness.status import annotation, grant_rights, log_in, status, wait_for_report, wait_for_state
 from harness.workloads import create, wait_until_ready
@@ -145,7 +145,7 @@ def test_startup_taint_stays_until_the_driver_is_ready(afterwards):
     GO.start()
     afterwards.callback(kubectl, f"delete --ignore-not-found -f {MANIFEST}")
     afterwards.callback(stop, GO)
-    until("the driver is not ready", lambda: "readiness: not_ready" in annotation(GO.name), 60)
+    until("the Probe fails", lambda: "readiness: broken" in annotation(GO.name), 60)
     wait_for_state(GO.name, "not_ready")
     assert status(GO.name).returncode == 1
     assert sorted(taints()) == [TAINT, "other"]
@@ -249,6 +249,9 @@ def test_healthy_node_is_idle(loop_driver, go_driver):
 def test_pod_that_comes_before_its_driver(loop_driver):
     """Without a volume limit in the CSINode, the scheduler would try again only after five minutes."""
     stop(LOOP)
+    if cluster.version.is_before("1.37"):
+        # These schedulers notice only the missing capacity, which is deleted a moment after the driver's pod.
+        until("the capacity is deleted", lambda: not capacities(), 60)
     create("early", "loop", "16Mi")
     kubectl("wait --for=condition=PodScheduled=false pod/early --timeout=30s")
     loop.upgrade()

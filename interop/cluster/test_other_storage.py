@@ -37,7 +37,7 @@ from harness.scripted import (
     GoDriver,
     NetworkDriver,
 )
-from harness.workloads import create, wait_until_ready
+from harness.workloads import create, wait_for_snapshot, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("add_ons")
 
@@ -247,7 +247,7 @@ def live(driver: GoDriver) -> Objects:
     until("the volume grows", lambda: get("mock")["status"]["capacity"]["storage"] == "2Gi", 30)
     until("the expansion is over", lambda: "Resiz" not in json.dumps(get("mock")["status"]), 30)
     kubectl("apply -f -", input=SNAPSHOT)
-    kubectl("wait --for=jsonpath={.status.readyToUse}=true volumesnapshot/mock --timeout=60s")
+    wait_for_snapshot("mock")
     until("the snapshot is complete", lambda: "being-created" not in json.dumps(api(CONTENTS)))
     objects |= {"grown": look("mock"), "content": api(CONTENTS)["items"]}
     snapshot = {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "mock"}

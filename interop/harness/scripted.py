@@ -115,7 +115,7 @@ class Driver:
 class NetworkDriver(Driver):
     """With `csi-identity agent` beside it, or with the sidecars of Kubernetes."""
 
-    manifest = "apiVersion: storage.k8s.io/v1\nkind: CSIDriver\nmetadata: {name: scripted.example.org}\n---\n" + CLASS
+    manifest = DRIVER.replace("attachRequired: false", "attachRequired: true") + CLASS
     options = SIDECARS
     election: tuple[str, ...] = ("--leader-election",)
 

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from harness import cluster
 from harness.cluster import api, expect, kubectl, until
-from harness.objects import CLAIMS, PODS
+from harness.objects import CLAIMS, PODS, SNAPSHOTS
 
 SNAPSHOT = """\
 apiVersion: snapshot.storage.k8s.io/v1
@@ -65,7 +65,12 @@ def execute(pod: str, command: str, check: bool = True) -> str:
 def take_snapshot(seconds: int = 30) -> None:
     """Takes the snapshot `monday` of the claim `original`."""
     kubectl("apply -f -", input=SNAPSHOT)
-    kubectl(f"wait --for=jsonpath={{.status.readyToUse}}=true volumesnapshot/monday --timeout={seconds}s")
+    wait_for_snapshot("monday", seconds)
+
+
+def wait_for_snapshot(name: str, seconds: int = 60) -> None:
+    """Waits until a VolumeSnapshot is ready. An old `kubectl wait` would fail while the snapshot has no status."""
+    until(f"{name} is ready", lambda: api(f"{SNAPSHOTS}/{name}").get("status", {}).get("readyToUse"), seconds)
 
 
 def grow(name: str, size: str, pod: str = "") -> None:

@@ -40,6 +40,10 @@ apiVersion: apps/v1
 kind: {{ .Values.kind }}
 metadata: {name: controller}
 spec:
+  {{- if eq .Values.kind "StatefulSet" }}
+  # Older versions of Kubernetes require this field.
+  serviceName: controller
+  {{- end }}
   # The old and the new pod run together for this long.
   minReadySeconds: 5
   selector: {matchLabels: {app: controller}}
