@@ -87,8 +87,8 @@ def start_snapshot_controller() -> None:
         return
     crds = cluster.module("github.com/kubernetes-csi/external-snapshotter/client/v8") / "config/crd"
     if cluster.version.is_before("1.25"):
-        # These API servers refuse CRDs of group snapshots.
-        kubectl("apply " + " ".join(f"-f {file}" for file in crds.glob("snapshot.*.yaml")))
+        # These API servers refuse CRDs of group snapshots, and the oldest ones do not know validation rules.
+        kubectl("apply --validate=false " + " ".join(f"-f {file}" for file in crds.glob("snapshot.*.yaml")))
     else:
         kubectl(f"apply -k {crds}")
     kubectl("wait --for=condition=Established crd --all --timeout=60s")
