@@ -933,7 +933,7 @@ fn status_command_lists_a_pv_in_phase_released_as_waiting_for_deletion() {
         cluster.last_mut(plural)["metadata"]["deletionTimestamp"] = json!(EARLIER);
         cluster.last_mut(plural)["metadata"]["finalizers"] = json!([finalizer]);
     }
-    let cases: [StatusCase; 8] = [
+    let cases: [StatusCase; 9] = [
         (|_| {}, 0, "volume pv-data waits for deletion"),
         (|cluster| mark_deleted(cluster, PVS, "backup.io/keep"), 0, NOTHING_WAITS),
         (
@@ -952,6 +952,16 @@ fn status_command_lists_a_pv_in_phase_released_as_waiting_for_deletion() {
             },
             1,
             "shop/data waits for deletion",
+        ),
+        // API servers before 1.29 do not record the time of the phase.
+        (
+            |cluster| {
+                let pv = cluster.last_mut(PVS);
+                pv["status"] = json!({"phase": "Released"});
+                pv["metadata"]["managedFields"] = json!([{"time": EARLIER}]);
+            },
+            1,
+            "1 volume",
         ),
         (
             |cluster| cluster.last_mut(PVS)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),
