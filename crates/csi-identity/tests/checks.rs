@@ -80,9 +80,13 @@ async fn each_kind_of_health_check_passes_for_a_healthy_target_and_reports_why_a
             Check::exec(["sh", "-c", "echo disk is full >&2; exit 3"]),
             Some("exit status: 3: disk is full"),
         ),
-        (Check::exec(["sh", "-c", "yes warning | head -c 300000 >&2"]), None),
+        (Check::exec(["sh", "-c", "head -c 300000 /dev/zero >&2"]), None),
         (
-            Check::exec(["sh", "-c", "yes warning | head -n 40000 >&2; echo no login >&2; exit 3"]),
+            Check::exec([
+                "sh",
+                "-c",
+                "(head -c 300000 /dev/zero; echo; echo no login) >&2; exit 3",
+            ]),
             Some("exit status: 3: no login"),
         ),
         (Check::exec(["/no/such/program"]), Some("No such file or directory")),
@@ -167,7 +171,7 @@ async fn an_exec_health_check_that_times_out_kills_the_command_and_its_child_pro
 
 #[tokio::test]
 async fn an_exec_check_with_an_endless_output_times_out() {
-    let check = Check::exec(["sh", "-c", "yes >&2"]).timeout(Duration::from_millis(200));
+    let check = Check::exec(["sh", "-c", "cat /dev/zero >&2"]).timeout(Duration::from_millis(200));
     assert_eq!(first_check_result(check).await, Readiness::waiting("it: no result within 200ms"));
 }
 
