@@ -150,8 +150,13 @@ def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in
     assert {file.stat().st_size for file in synced} == {4 * MIB}
     for file in synced:
         file.unlink()
-    linux.run("sync", "--file-system", root)
-    assert soon(spare.exists)
+
+    def has_spare_space():
+        # XFS frees deleted files in the background, and discards their blocks only at the sync after that.
+        linux.run("sync", "--file-system", root)
+        return spare.exists()
+
+    assert soon(has_spare_space)
     node.client.unmount(volume)
     node.client.delete(volume)
     assert not spare.exists()
