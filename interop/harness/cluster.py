@@ -116,7 +116,7 @@ API_SERVER_FLAGS = f"""--authorization-mode=Node,RBAC --enable-admission-plugins
 WATCH_GRACE_PERIOD = "--shutdown-watch-termination-grace-period=2s"
 LAUNCHER = Launcher(WORK, host=ADDRESS, port=443, tokens=TOKENS)
 KUBERNETES = versions.KUBERNETES
-# kubectl without a kubeconfig, and with that of the administrator
+# The kubectl command without a kubeconfig, and with the administrator's kubeconfig
 PLAIN_KUBECTL = versions.command("kubectl", Versions.of_run().kubectl)
 KUBECTL = [*PLAIN_KUBECTL, f"--kubeconfig={WORK}/admin.kubeconfig"]
 # What the image of our own driver has in it

@@ -1,4 +1,4 @@
-"""Chooses the flags of both sidecars. The values are those of public Helm charts, and rare ones get more weight."""
+"""Chooses the flags of both sidecars. The values come from public Helm charts, and rare values get more weight."""
 
 from dataclasses import dataclass
 from random import Random

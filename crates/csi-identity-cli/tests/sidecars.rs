@@ -165,8 +165,7 @@ fn the_registrar_sidecar_registers_a_driver_that_is_not_ready() {
     for start_driver in [TestNode::start_unready_driver, TestNode::start_failing_driver] {
         let node = TestNode::new();
         let _driver = start_driver(&node);
-        let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
-        let _registrar = start_sidecar(REGISTRAR, &flags);
+        let _registrar = start_registrar(&node);
         node.start_kubelet("").wait_for_event("registered", 1);
     }
 }
@@ -177,12 +176,11 @@ fn the_kubelet_refuses_a_driver_with_a_reserved_topology_label_unless_the_node_a
     let label = "topology.kubernetes.io/protocol.iscsi=csi.huawei.com";
     let node = TestNode::new();
     let _driver = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
-    let flags = format!("--csi-address={} {}", node.socket(), node.registration_flags());
-    let registrar = start_sidecar(REGISTRAR, &flags);
+    let registrar = start_registrar(&node);
     wait_for(|| registrar.stderr().contains(&format!("a kubelet may not add the label {label}")));
     node.start_kubelet("").wait_for_event("refused", 1);
     assert_eq!(registrar.wait().code, 1);
-    let _registrar = start_sidecar(REGISTRAR, &flags);
+    let _registrar = start_registrar(&node);
     node.start_kubelet(&format!("--node-label {label}")).wait_for_event("registered", 1);
     let explanation = run_cli(&format!("explain -e {}", node.socket()));
     assert!(explanation.stdout.contains(label), "{explanation:?}");

@@ -180,7 +180,8 @@ impl PartialPv {
     /// provisioner or attacher to remove a finalizer.
     fn deletion_wait(&self, volume: DriverVolume, topology: &NodeTopology) -> Option<ObservedWait> {
         let Self { metadata, spec, status } = self;
-        // API servers before 1.29 do not record the time of a phase. The last write is no earlier.
+        // API servers before 1.29 lack `lastPhaseTransitionTime`. The PV was released at the latest
+        // when it was last updated.
         let released_at = status.last_phase_transition_time.0.or(metadata.last_write_time());
         let deleted_at = metadata.deletion_timestamp.0;
         let has_csi_finalizer = metadata.finalizers.iter().any(|finalizer| {

@@ -67,7 +67,7 @@ pub(crate) async fn bind(address: &str) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// Returns the first IPv4 address, or the first IPv6 address if there is no other.
+/// Returns the first IPv4 address, or the first IPv6 address if the list has no IPv4 address.
 fn preferred_address(addresses: impl IntoIterator<Item = SocketAddr>) -> io::Result<SocketAddr> {
     let address = addresses.into_iter().min_by_key(SocketAddr::is_ipv6);
     address.ok_or_else(|| io::Error::other("the name has no address"))
