@@ -58,9 +58,16 @@ def find(expected: str) -> str:
     return line
 
 
-def expect_health() -> None:
+def alarm() -> str:
+    """Returns the problem that `doctor` names, if any. Before Kubernetes 1.24, the cluster starts without a driver."""
     code, line = doctor()
-    assert code == 0, f"false alarm: {line}"
+    is_rightly_empty = line == "No CSI driver runs on this node." and not registered()
+    return "" if code == 0 or is_rightly_empty else line
+
+
+def expect_health() -> None:
+    line = alarm()
+    assert not line, f"false alarm: {line}"
 
 
 def serve(socket: Path, name: str = NAME) -> list[str | Path]:
@@ -266,4 +273,4 @@ def recover():
     REGISTRATION.unlink(missing_ok=True)
     # A kubelet that is restarted before would never do it.
     until("the kubelet knows only csi-driver-loop", lambda: set(registered()) <= {loop.NAME}, 60)
-    until("the node is healthy again", lambda: doctor()[0] == 0, 60)
+    until("the node is healthy again", lambda: not alarm(), 60)

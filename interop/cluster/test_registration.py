@@ -18,6 +18,7 @@ NAME = "disk.example.org"
 # What a plugin says of itself: name, node ID and topology; and whether a kubelet accepts it.
 ANSWERS = [
     ("name with capitals", "Disk.example.org node-a example.org/zone a", True),
+    ("node ID of 128 bytes", f"{NAME} {'n' * 128} example.org/zone a", True),
     ("node ID of 256 bytes", f"{NAME} {'n' * 256} example.org/zone a", True),
     ("node ID of 257 bytes", f"{NAME} {'n' * 257} example.org/zone a", False),
     ("topology key topology.kubernetes.io/zone", f"{NAME} node-a topology.kubernetes.io/zone a", True),
@@ -31,6 +32,7 @@ ANSWERS = [
     ("name with an underscore", "disk_a.example.org node-a example.org/zone a", False),
     ("host name of another node", f"{NAME} node-a kubernetes.io/hostname other", False),
 ]
+MARKS = {"node ID of 256 bytes": pytest.mark.needs_kubernetes("1.23", reason="node IDs of 256 bytes")}
 # Files in manifests/ that give both sidecars the arguments of a public driver
 MANIFESTS = {
     "secrets-store.csi.k8s.io": "node-secrets-store.yaml",
@@ -50,7 +52,8 @@ def kubelet(request, afterwards):
 
 
 @pytest.mark.parametrize(
-    ("answers", "is_accepted"), [pytest.param(*it, id=name.replace(" ", "_")) for name, *it in ANSWERS]
+    ("answers", "is_accepted"),
+    [pytest.param(*it, id=name.replace(" ", "_"), marks=MARKS.get(name, ())) for name, *it in ANSWERS],
 )
 def test_kubelet_accepts_or_refuses(kubelet, answers, is_accepted):
     socket, registry = kubelet.folder / "plugins/csi.sock", kubelet.folder / "plugins_registry"
