@@ -953,15 +953,15 @@ fn status_command_lists_a_pv_in_phase_released_as_waiting_for_deletion() {
             1,
             "shop/data waits for deletion",
         ),
-        // API servers before 1.29 do not record the time of the phase.
+        // API servers before 1.25 record neither the time of the phase nor that of its write.
         (
             |cluster| {
                 let pv = cluster.last_mut(PVS);
                 pv["status"] = json!({"phase": "Released"});
                 pv["metadata"]["managedFields"] = json!([{"time": EARLIER}]);
             },
-            1,
-            "1 volume",
+            0,
+            "volume pv-data waits for deletion",
         ),
         (
             |cluster| cluster.last_mut(PVS)["status"]["lastPhaseTransitionTime"] = json!(EARLIER),

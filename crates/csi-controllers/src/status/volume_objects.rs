@@ -180,9 +180,16 @@ impl PartialPv {
     /// provisioner or attacher to remove a finalizer.
     fn deletion_wait(&self, volume: DriverVolume, topology: &NodeTopology) -> Option<ObservedWait> {
         let Self { metadata, spec, status } = self;
-        // API servers before 1.29 lack `lastPhaseTransitionTime`. The PV was released at the latest
-        // when it was last updated.
-        let released_at = status.last_phase_transition_time.0.or(metadata.last_write_time());
+        // A central controller needs no node to delete a volume. So a missing node explains the
+        // wait only if the volume is local to that node.
+        let reason = match topology.unmet_affinity(&spec.node_affinity) {
+            Some(unmet) if unmet.needs_specific_node => unmet.reason,
+            _ => String::new(),
+        };
+        // API servers before 1.29 lack `lastPhaseTransitionTime`. Before 1.25, the last write in
+        // `managedFields` can be the binding, so that time counts only if the node is missing too.
+        let estimated_release = if reason.is_empty() { None } else { metadata.last_write_time() };
+        let released_at = status.last_phase_transition_time.0.or(estimated_release);
         let deleted_at = metadata.deletion_timestamp.0;
         let has_csi_finalizer = metadata.finalizers.iter().any(|finalizer| {
             finalizer == PROVISIONER_FINALIZER || finalizer.starts_with("external-attacher/")
@@ -200,12 +207,6 @@ impl PartialPv {
             return None;
         };
 
-        // A central controller needs no node to delete a volume. So a missing node explains the
-        // wait only if the volume is local to that node.
-        let reason = match topology.unmet_affinity(&spec.node_affinity) {
-            Some(unmet) if unmet.needs_specific_node => unmet.reason,
-            _ => String::new(),
-        };
         let error = if status.phase == "Failed" { status.message.as_deref() } else { None };
         let wait = ObservedWait::new(&volume.driver, Operation::Delete, volume.name, &metadata.uid);
         Some(wait.since(since).with_reason(StuckAfter::OneMinute, &reason).with_error(error))
