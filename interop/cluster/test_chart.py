@@ -63,6 +63,7 @@ POOL_MOUNTS = {
 }
 
 
+@pytest.mark.needs_kubernetes(loop.OLDEST_KUBERNETES, reason="csi-driver-loop")
 def test_ready_without_snapshots_and_with_them():
     loop.install(snapshots=False)
     loop.start_snapshot_controller()
@@ -240,6 +241,7 @@ def test_second_installation(loop_driver):
     shutil.rmtree(DATA / "second")
 
 
+@pytest.mark.needs_kubernetes(loop.OLDEST_KUBERNETES, reason="csi-driver-loop")
 def test_uninstalled_driver_leaves_the_csinode():
     loop.install()
     loop.uninstall()

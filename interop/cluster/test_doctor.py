@@ -218,9 +218,8 @@ def test_no_false_alarm_with_one_driver_or_many(afterwards):
         socket = cluster.KUBELET / "plugins" / name / "csi.sock"
         socket.parent.mkdir()
         afterwards.callback(shutil.rmtree, socket.parent)
-        if cluster.version.has_kubelet_before("1.27"):
-            # If many drivers stop at once, the updates of the CSINode conflict, and these kubelets give up.
-            afterwards.callback(until, f"the kubelet forgets {name}", lambda name=name: not is_registered(name))
+        # If many drivers stop at once, the updates of the CSINode conflict, and the kubelet can give up.
+        afterwards.callback(until, f"the kubelet forgets {name}", lambda name=name: not is_registered(name))
         start(afterwards, *serve(socket, name), "--register", f"--plugin-registration-path={REGISTRY}")
     until("all drivers are registered", lambda: len(registered()) == MANY, 60)
     expect_health()

@@ -97,9 +97,13 @@ def revisions(objects: str, name: str) -> Iterator[Callable[[], list[dict]]]:
     """Collects all states of an object until the end of the `with` block."""
     file = cluster.WORK / f"revisions-{name}"
     url = f"https://{cluster.ADDRESS}{objects}?watch=1&fieldSelector=metadata.name={name}"
+    headers = file.with_suffix(".headers")
+    headers.write_text("")
+    command = ["curl", "-sSkN", "-H", "Authorization: Bearer admin", "--dump-header", headers, url]
     with file.open("w") as output:
-        process = subprocess.Popen(["curl", "-sSkN", "-H", "Authorization: Bearer admin", url], stdout=output)
+        process = subprocess.Popen(command, stdout=output)
     try:
+        cluster.until("the watch has begun", headers.read_text)
         yield lambda: [json.loads(line)["object"] for line in file.read_text().splitlines()]
     finally:
         process.terminate()
