@@ -953,7 +953,8 @@ fn status_command_lists_a_pv_in_phase_released_as_waiting_for_deletion() {
             1,
             "shop/data waits for deletion",
         ),
-        // API servers before 1.25 record neither the time of the phase nor that of its write.
+        // Before Kubernetes 1.25, a PV has no `lastPhaseTransitionTime`, and its release does not
+        // update the time in `managedFields`.
         (
             |cluster| {
                 let pv = cluster.last_mut(PVS);
