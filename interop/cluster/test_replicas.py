@@ -106,7 +106,7 @@ def use(claim: str) -> None:
 
 
 def leaders() -> set[str]:
-    """Who holds the Leases. Those of Go add a UID to the host name."""
+    """Returns the host names that hold the Leases."""
     return {(lease["spec"].get("holderIdentity") or "none") for lease in api(LEASES)["items"]}
 
 
@@ -115,7 +115,7 @@ def wait_for_leader(name: str, seconds: int = 60) -> None:
 
 
 def are_held_by(name: str) -> bool:
-    return all(leader.startswith(name) for leader in leaders())
+    return leaders() == {name}
 
 
 def expect_leader(name: str) -> None:

@@ -8,6 +8,7 @@ pub(crate) mod error;
 pub(crate) mod event_cause;
 pub(crate) mod events;
 pub(crate) mod health_report;
+pub(crate) mod lease_holder;
 pub(crate) mod managed_fields;
 pub(crate) mod metadata;
 pub(crate) mod missing_api;

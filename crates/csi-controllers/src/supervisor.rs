@@ -39,7 +39,7 @@ use crate::provisioner::Provisioner;
 use crate::runtime::context::{ControllerContext, InFlightWork};
 use crate::runtime::driver_client::DriverClient;
 use crate::runtime::driver_watch::DriverWatch;
-use crate::runtime::leader::{LeaseCandidate, unique_holder_identity};
+use crate::runtime::leader::{LeaseCandidate, new_process_identity};
 use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::shared_watches::SharedWatches;
 use crate::runtime::stuck_detection::StuckDetector;
@@ -104,7 +104,7 @@ impl ControllerSupervisor {
     pub(crate) async fn run(&self) {
         let controllers = &self.config.controllers;
         if self.config.deployment == DeploymentMode::LeaderElected {
-            let identity = unique_holder_identity(&self.config);
+            let identity = new_process_identity(&self.config);
             let elections = controllers
                 .iter()
                 .map(|controller| self.run_with_leader_election(controller, &identity));

@@ -30,6 +30,7 @@ async fn start_two_replicas(flags: &str) -> [TestCluster; 2] {
     let mut second = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     first.options.cluster.as_mut().unwrap().leader_election = true;
     first.set_flags(flags);
+    first.options.pod_name = Some("controller-0".to_owned());
     // The two replicas also have the same host name.
     second.options = first.options.clone();
     second.settings = first.settings.clone();
@@ -93,6 +94,8 @@ async fn only_the_leader_provisions_volumes_and_another_replica_takes_over_when_
     eventually("the standby replica polls the Lease", || first.api.request_count("GET leases") > 2)
         .await;
     provision(&first, "a").await;
+    let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    assert_eq!(lease(&first)["spec"]["holderIdentity"], host_name.trim().replace(['.', '_'], "-"));
     assert_eq!(lease(&first)["spec"]["leaseDurationSeconds"], 137);
     assert_eq!(lease(&first)["metadata"]["labels"], json!({"app": "disk"}));
 
@@ -119,7 +122,7 @@ async fn a_leader_that_shuts_down_keeps_renewing_its_lease_until_its_create_volu
     });
     let stopping = tokio::spawn(leader.stop());
     wait_for_renewals(&first).await;
-    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
+    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 0);
     first.driver.unblock_calls();
     stopping.await.unwrap();
     assert_eq!(first.api.list("persistentvolumes").len(), 1);
@@ -140,11 +143,11 @@ async fn the_leader_keeps_its_lease_if_its_driver_restarts_but_not_if_the_driver
 
     restart_driver_with_cloning(&mut first).await;
     eventually("the clone is bound", || first.is_bound("clone")).await;
-    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 1);
+    assert_eq!(lease(&first)["spec"]["leaseTransitions"], 0);
 
     let stopped_at = Instant::now();
     first.stop_driver = oneshot::channel().0;
-    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 1).await;
     assert!(stopped_at.elapsed() > Duration::from_secs(9));
     provision(&first, "later").await;
 }
@@ -203,7 +206,7 @@ async fn the_volume_of_a_pvc_deleted_after_create_volume_timed_out_is_deleted_de
     first.wait_for_event("ProvisioningFailed", "the array is slow").await;
     first.delete_pvc("data");
     first.driver.readiness.set("array", Readiness::broken("down"));
-    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 1).await;
     provision(&first, "later").await;
     first.driver.readiness.set("array", Readiness::Ready);
     eventually("the volume is deleted", || second.driver.call_count("DeleteVolume") == 1).await;
@@ -235,7 +238,7 @@ async fn a_former_leader_retries_a_timed_out_create_volume_for_a_deleted_pvc_eve
         applies_request: false,
     });
     first.driver.readiness.set("array", Readiness::broken("down"));
-    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 1).await;
     first.driver.readiness.set("array", Readiness::Ready);
     eventually("the call is repeated", || first.driver.call_count("CreateVolume") == 3).await;
     tokio::join!(leader.stop(), standby.stop());
@@ -261,7 +264,7 @@ async fn a_former_leader_does_not_remove_the_finalizer_from_the_source_of_its_un
     first.delete_pvc("clone");
     provision(&first, "later").await;
     first.driver.readiness.set("array", Readiness::broken("down"));
-    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 2).await;
+    eventually("the leader changes", || lease(&first)["spec"]["leaseTransitions"] == 1).await;
     // Without the Secret, a leader would give up the source. The new leader may need the source.
     first.api.delete("secrets", "data");
     first.driver.readiness.set("array", Readiness::Ready);

@@ -427,6 +427,20 @@ fn status_command_exits_with_1_if_the_driver_is_not_ready_in_the_pod_that_holds_
 }
 
 #[test]
+fn status_command_names_the_leaders_pod_only_if_the_annotation_describes_the_latest_renewal() {
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    cluster.add_lease("disk-acme-io", NOW);
+    cluster.last_mut("leases")["spec"]["holderIdentity"] = json!("host-7");
+    for (time, code, text) in [(EARLIER, 0, "host-7"), (NOW, 1, "not ready in the leader ctl-0")] {
+        cluster.last_mut("leases")["metadata"]["annotations"] = json!({
+            "csi-identity/holder-not-ready": "ctl-0_f3a9",
+            "csi-identity/renewed-by": format!("ctl-0_f3a9 on host-7 at {time}"),
+        });
+        cluster.run_status("").assert_exit(code, &[text]);
+    }
+}
+
+#[test]
 fn status_command_exits_with_1_for_a_lease_without_holder_unless_a_handover_is_in_progress() {
     /// Clears the holder of the most recently added Lease at `time`, and adds an annotation
     /// `csi-identity/NAME` for each name in `annotations`.

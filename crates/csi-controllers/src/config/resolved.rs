@@ -329,7 +329,6 @@ impl ResolvedConfig {
 
     /// Returns the name of the pod, or the host name if the pod's name is unknown.
     pub(crate) fn replica_name(&self) -> String {
-        let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         self.pod_name.clone().unwrap_or_else(host_name)
     }
 
@@ -377,6 +376,11 @@ impl Default for ResolvedConfig {
     fn default() -> Self {
         Self::new(&AgentOptions::default(), Options::default(), Settings::default())
     }
+}
+
+/// Returns the host name. In a pod, that is the pod's name, or with `hostNetwork` the node's name.
+pub(crate) fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

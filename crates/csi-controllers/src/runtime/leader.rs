@@ -7,8 +7,8 @@
 //!
 //! The Leases have the same names and rules as in the upstream sidecars: a replica takes a Lease
 //! after it has observed no change for the whole lease duration. An upstream sidecar and this
-//! process therefore never work at the same time. No existing crate is used, because the election
-//! must not depend on synchronized clocks.
+//! process therefore never work at the same time, unless they have the same host name. No existing
+//! crate is used, because the election must not depend on synchronized clocks.
 //!
 //! When the process stops, it releases its Leases only if its driver calls finish within 10 s.
 //! Otherwise the other replicas wait for the Leases to expire.
@@ -23,11 +23,11 @@ use kube::{Client, ResourceExt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use self::election::{ElectionState, LeaseAction};
+use self::election::{ElectionState, LeaseAction, holder_of};
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::well_known_names::sanitize_name;
-use crate::config::resolved::ResolvedConfig;
+use crate::config::resolved::{ResolvedConfig, host_name};
 use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::stuck_detection::STUCK_AFTER;
 
@@ -52,15 +52,15 @@ pub(crate) struct LeaseCandidate<'a> {
     holder: Option<String>,
 }
 
-/// Returns a unique holder identity for this process. The identity has a random suffix, because
-/// pods with `hostNetwork` can have the same host name.
-pub(crate) fn unique_holder_identity(config: &ResolvedConfig) -> String {
+/// Returns a unique [identity](crate::api::lease_holder) for this process: the name of its pod, and
+/// a random suffix.
+pub(crate) fn new_process_identity(config: &ResolvedConfig) -> String {
     format!("{}_{:08x}", sanitize_name(&config.replica_name()), fastrand::u32(..))
 }
 
 impl<'a> LeaseCandidate<'a> {
-    /// Creates a candidate for leader election with this holder identity, and selects the namespace
-    /// of its Lease.
+    /// Creates a candidate for leader election with this process identity, and selects the
+    /// namespace of its Lease.
     pub(crate) fn new(
         client: Client,
         identity: &str,
@@ -81,8 +81,11 @@ impl<'a> LeaseCandidate<'a> {
             .find(|namespace| !namespace.is_empty());
         let leases =
             Api::namespaced(client.clone(), namespace.unwrap_or(client.default_namespace()));
-        let election =
-            ElectionState::new(identity.to_owned(), config.leader_election_lease_duration);
+        let election = ElectionState::new(
+            identity.to_owned(),
+            sanitize_name(&host_name()),
+            config.leader_election_lease_duration,
+        );
         Self {
             leases,
             name: String::new(),
@@ -226,7 +229,7 @@ impl<'a> LeaseCandidate<'a> {
     async fn read_and_update_lease(&mut self) -> Result<LeaseAction, ReconcileError> {
         let mut lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());
-        self.holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
+        self.holder = Some(holder_of(&lease).to_owned());
         let now = Instant::now();
         let action = self.election.decide(&mut lease, self.driver_watch.check_ready().is_ok(), now);
         match action {

@@ -15,13 +15,14 @@ use super::driver_pods::{DriverPods, PodQuery};
 use super::driver_workloads::node_plugin_namespaces;
 use super::reader::{ClusterReader, ListRequest, ReadError};
 use crate::Controller;
+use crate::api::lease_holder::{RENEWED_BY_ANNOTATION, holding_process};
 use crate::api::well_known_names::sanitize_name;
 
 /// How long after its expiry a Lease still counts as held. The holder writes the renewal time by
 /// its own clock, which may differ from the API server's clock.
 const CLOCK_SKEW_SECONDS: i64 = 30;
 /// The Lease annotation that marks a leader whose driver is not ready. The value is the leader's
-/// `holderIdentity`.
+/// process identity.
 const NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
 /// The annotation of a Lease that names a replica which has a ready driver and waits for the Lease.
 const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
@@ -169,7 +170,10 @@ impl ClusterLeases {
     ) -> Result<Leader, ReadError> {
         let is_held = lease.expiry_second() + CLOCK_SKEW_SECONDS >= self.now.as_second();
         let holder = match &lease.spec.holder_identity {
-            Some(identity) if is_held && !identity.is_empty() => Some(identity.clone()),
+            Some(identity) if is_held && !identity.is_empty() => {
+                let renewed_by = lease.metadata.annotations.get(RENEWED_BY_ANNOTATION);
+                Some(holding_process(identity, lease.spec.renew_time.0, renewed_by).to_owned())
+            }
             _ => None,
         };
         let unready_replica = lease.metadata.annotations.get(NOT_READY_ANNOTATION);

@@ -21,6 +21,8 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use tokio::time::Instant;
 
+use crate::api::lease_holder::{RENEWED_BY_ANNOTATION, holding_process, renewed_by_value};
+
 /// The Lease annotation in which the leader writes its identity while its driver is not ready. This
 /// offers the Lease to other replicas. The leader keeps the Lease, and still detaches volumes,
 /// until a replica with a ready driver sets [`SUCCESSOR_ANNOTATION`].
@@ -40,8 +42,10 @@ const MAX_LEASE_DURATIONS_WHILE_NOT_READY: u32 = 4;
 
 /// What one replica remembers about a Lease between two reads.
 pub(super) struct ElectionState {
-    /// The holder identity of this replica, which is unique for each process.
+    /// The identity of this replica in the Lease's annotations, which is unique for each process.
     pub(super) identity: String,
+    /// The name that this replica writes into `holderIdentity`.
+    host_name: String,
     /// The lease duration that this replica writes to the Lease.
     duration: Duration,
     /// The latest renewal of the Lease that this replica has observed.
@@ -79,9 +83,10 @@ pub(super) enum LeaseAction {
 }
 
 impl ElectionState {
-    pub(super) fn new(identity: String, duration: Duration) -> Self {
+    pub(super) fn new(identity: String, host_name: String, duration: Duration) -> Self {
         Self {
             identity,
+            host_name,
             duration,
             observed_renewal: None,
             not_ready_since: None,
@@ -110,7 +115,7 @@ impl ElectionState {
         now: Instant,
     ) -> LeaseAction {
         let spec = lease.spec.clone().unwrap_or_default();
-        let holder = spec.holder_identity.unwrap_or_default();
+        let holder = holder_of(lease).to_owned();
         let unchanged_for = self.observe_renewal(&holder, spec.renew_time, now);
         let holder_seconds =
             spec.lease_duration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
@@ -160,25 +165,41 @@ impl ElectionState {
             }
             LeaseAction::Hold
         };
-        let spec = lease.spec.get_or_insert_default();
-        spec.renew_time = Some(MicroTime(Timestamp::now()));
-        spec.lease_duration_seconds = self.duration.as_millis().div_ceil(1000).try_into().ok();
-        if !is_ours {
-            spec.holder_identity = Some(self.identity.clone());
-            spec.acquire_time = spec.renew_time.clone();
-            *spec.lease_transitions.get_or_insert_default() += 1;
-        }
+        self.write_renewal(lease, is_ours);
         action
+    }
+
+    /// Modifies `lease` so that it shows a renewal by this replica. `was_ours` says whether this
+    /// replica has held the Lease before.
+    fn write_renewal(&self, lease: &mut Lease, was_ours: bool) {
+        // The API server stores whole microseconds, and the annotation has to match that time.
+        let now = Timestamp::now();
+        let now = Timestamp::from_microsecond(now.as_microsecond()).unwrap_or(now);
+        lease.annotations_mut().insert(
+            RENEWED_BY_ANNOTATION.to_owned(),
+            renewed_by_value(&self.identity, &self.host_name, now),
+        );
+        let spec = lease.spec.get_or_insert_default();
+        spec.renew_time = Some(MicroTime(now));
+        spec.lease_duration_seconds = self.duration.as_millis().div_ceil(1000).try_into().ok();
+        let previous_holder = spec.holder_identity.replace(self.host_name.clone());
+        let is_transition = !was_ours && previous_holder.is_some();
+        *spec.lease_transitions.get_or_insert_default() += i32::from(is_transition);
+        if !was_ours {
+            spec.acquire_time = Some(MicroTime(now));
+        }
     }
 
     /// Modifies `lease` so that it is free for other replicas. Returns whether this replica was the
     /// holder. If the result is `false`, the caller must not write the Lease.
     pub(super) fn release(&self, lease: &mut Lease) -> bool {
+        let was_holder = holder_of(lease) == self.identity;
+        lease.annotations_mut().remove(RENEWED_BY_ANNOTATION);
         let spec = lease.spec.get_or_insert_default();
         spec.lease_duration_seconds = Some(1);
         spec.renew_time = Some(MicroTime(Timestamp::now()));
-        let previous_holder = spec.holder_identity.replace(String::new());
-        previous_holder.as_ref() == Some(&self.identity)
+        spec.holder_identity = Some(String::new());
+        was_holder
     }
 
     /// Records the holder and renewal time of the Lease, and returns how long both have been
@@ -200,6 +221,16 @@ impl ElectionState {
     }
 }
 
+/// Returns the identity of the process that holds a Lease, or an empty string if the Lease is free.
+pub(super) fn holder_of(lease: &Lease) -> &str {
+    let Some(spec) = &lease.spec else { return "" };
+    holding_process(
+        spec.holder_identity.as_deref().unwrap_or_default(),
+        spec.renew_time.as_ref().map(|time| time.0),
+        lease.annotations().get(RENEWED_BY_ANNOTATION),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::coordination::v1::LeaseSpec;
@@ -208,7 +239,7 @@ mod tests {
     use super::*;
 
     fn new_replica(name: &str) -> ElectionState {
-        ElectionState::new(name.to_owned(), Duration::from_secs(15))
+        ElectionState::new(name.to_owned(), "host".to_owned(), Duration::from_secs(15))
     }
 
     #[test]
@@ -307,6 +338,23 @@ mod tests {
         // have died.
         assert_eq!(first.decide(&mut lease.clone(), false, now + Duration::from_secs(15)), Hold);
         assert_eq!(second.decide(lease, true, now), Hold);
-        assert!(lease.annotations().is_empty());
+        assert!(lease.annotations().keys().eq([RENEWED_BY_ANNOTATION]));
+    }
+
+    #[test]
+    fn a_leader_steps_down_if_another_program_or_a_user_takes_its_lease() {
+        let edits: [fn(&mut LeaseSpec); 2] = [
+            // An upstream sidecar with the same host name takes the Lease for its own.
+            |spec| spec.renew_time = Some(MicroTime(Timestamp::UNIX_EPOCH)),
+            |spec| spec.holder_identity = Some("other".to_owned()),
+        ];
+        for edit in edits {
+            let lease = &mut Lease::default();
+            let mut election = new_replica("us");
+            assert_eq!(election.decide(lease, true, Instant::now()), Hold);
+            edit(lease.spec.as_mut().unwrap());
+            assert_eq!(election.decide(lease, true, Instant::now()), Wait);
+            assert!(!election.release(lease));
+        }
     }
 }
