@@ -11,6 +11,7 @@ pub(crate) mod driver_client;
 pub(crate) mod driver_watch;
 pub(crate) mod health_reporter;
 pub(crate) mod leader;
+pub(crate) mod managed_pvcs;
 pub(crate) mod metrics;
 pub(crate) mod node_count;
 pub(crate) mod object_cache;

@@ -356,6 +356,8 @@ async fn a_watch_moves_to_a_new_connection_if_the_periodic_health_check_of_its_c
     let connections_for = |uri_part: &str| -> Vec<usize> {
         let requests = server.requests.lock();
         let matching = requests.iter().filter(|request| request.uri.contains(uri_part));
+        // This server cannot stream a list.
+        let matching = matching.filter(|request| !request.uri.contains("sendInitialEvents"));
         matching.map(|request| request.connection).collect()
     };
     crate::eventually("a second watch starts", || connections_for("watch=true").len() > 1).await;

@@ -62,6 +62,12 @@ async fn each_controller_reports_a_missing_rbac_permission_in_an_event_and_conti
     ] {
         cluster.set_flags("--retry-interval-max=50ms");
         cluster.api.forbid(request);
+        // A streamed list would need only the permission to watch.
+        match request {
+            "GET storageclasses" => cluster.api.forbid("WATCH storageclasses"),
+            "GET volumeattachments" => cluster.api.forbid("WATCH volumeattachments"),
+            _ => {}
+        }
         // A missing permission for group snapshots must not block any other work.
         cluster.api.forbid("GET volumegroupsnapshotcontents");
         cluster.run_controllers();

@@ -9,7 +9,8 @@ use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
 /// The annotation of a PV that keeps the volume's previous size until the kubelet has finished the
 /// expansion.
-const PRE_RESIZE_CAPACITY_ANNOTATION: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
+pub(crate) const PRE_RESIZE_CAPACITY_ANNOTATION: &str =
+    "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 /// Returns a test cluster for the resizer, with a volume of 1 GiB whose PVC requests `size`. The
 /// fake driver does not support ControllerExpandVolume, so only the kubelet expands volumes.
@@ -31,7 +32,7 @@ pub(crate) async fn start_resizer_with_capabilities(
 
 /// Creates a PV of 1 GiB on `node-1`, and a PVC that is bound to the PV and requests `size`. Both
 /// objects get the same name.
-fn put_bound_pvc_and_pv(cluster: &TestCluster, name: &str, size: &str) {
+pub(crate) fn put_bound_pvc_and_pv(cluster: &TestCluster, name: &str, size: &str) {
     let metadata = json!({"namespace": "default", "name": name, "uid": name});
     let pvc = json!({
         "metadata": metadata,
@@ -310,15 +311,55 @@ async fn an_expansion_fails_if_the_driver_returns_too_small_a_size_and_succeeds_
 }
 
 #[tokio::test]
-async fn if_controller_expand_volume_returns_a_nonzero_size_below_the_pv_capacity_the_capacity_is_lowered()
- {
-    for (reported, expected) in [(512 << 20, "512Mi"), (0, "5Gi")] {
-        let cluster =
-            start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
-        cluster.driver.limit_volume_size(reported);
-        cluster.run_controllers();
-        eventually(expected, || pv_size(&cluster, "data") == expected).await;
-    }
+async fn a_size_in_the_wrong_unit_does_not_shrink_the_pv() {
+    let cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
+    cluster.driver.limit_volume_size(2);
+    cluster.run_controllers();
+    cluster.wait_for_event("VolumeResizeFailed", "but the driver reports 2 after").await;
+    assert_eq!(pv_size(&cluster, "data"), "1Gi");
+}
+
+#[tokio::test]
+async fn the_size_zero_from_the_driver_counts_as_the_requested_size() {
+    let cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
+    cluster.driver.limit_volume_size(0);
+    cluster.run_controllers();
+    eventually("the PV has the new size", || pv_size(&cluster, "data") == "5Gi").await;
+}
+
+#[tokio::test]
+async fn a_resize_error_goes_away_once_the_pvc_has_its_requested_size() {
+    let cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "1Ti").await;
+    cluster.run_controllers();
+    cluster.wait_for_event("VolumeResizeFailed", "too large").await;
+    let size = json!({"capacity": {"storage": "1Ti"}});
+    cluster.api.patch("persistentvolumes", "data", &json!({"spec": size}));
+    cluster.api.patch("persistentvolumeclaims", "data", &json!({"status": size}));
+    eventually("the error is gone", || cluster.pvc("data")["status"]["conditions"] == json!([]))
+        .await;
+    assert_eq!(resize_status_and_pv_size(&cluster, "data"), (Value::Null, json!("1Ti")));
+}
+
+#[tokio::test]
+async fn a_modify_error_goes_away_when_the_user_takes_the_change_back() {
+    let cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ModifyVolume], "1Gi").await;
+    let class = json!({"metadata": {"name": "gold"}, "driverName": fake_driver::DRIVER_NAME});
+    cluster.api.put("volumeattributesclasses", class);
+    let name_class = |name: Option<&str>| {
+        let patch = json!({"spec": {"volumeAttributesClassName": name}});
+        cluster.api.patch("persistentvolumeclaims", "data", &patch);
+    };
+    name_class(Some("gold"));
+    cluster.driver.fail_next_calls([Status::invalid_argument("no such speed")]);
+    cluster.run_controllers();
+    cluster.wait_for_event("VolumeModifyFailed", "no such speed").await;
+    name_class(None);
+    eventually("the error is gone", || cluster.pvc("data")["status"]["conditions"] == json!([]))
+        .await;
 }
 
 #[tokio::test]

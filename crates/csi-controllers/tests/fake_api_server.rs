@@ -59,10 +59,13 @@ struct ApiServerState {
     /// Whether the fake API server refuses watches from resource version 0, as a real API server
     /// with an old etcd does.
     has_old_etcd: bool,
+    ignores_streamed_lists: bool,
     /// The resources, API groups and API versions for which the server returns 404.
     missing_apis: Vec<&'static str>,
     /// The verb and resource of each received request, such as `POST persistentvolumes`.
     requests: Vec<String>,
+    /// The method and path of each request that was neither a list nor a watch.
+    single_object_requests: Vec<String>,
     /// The HTTP headers of the latest request.
     last_headers: HeaderMap,
     crash_point: Option<CrashPoint>,
@@ -210,6 +213,16 @@ impl FakeApiServer {
         self.lock().has_old_etcd = true;
     }
 
+    /// Makes the server treat a request for a streamed list as an ordinary watch.
+    pub(crate) fn ignore_streamed_lists(&self) {
+        self.lock().ignores_streamed_lists = true;
+    }
+
+    /// Returns the method and path of each request so far that was neither a list nor a watch.
+    pub(crate) fn single_object_requests(&self) -> Vec<String> {
+        self.lock().single_object_requests.clone()
+    }
+
     /// Sets the resource version back and ends all watches, as after a restore of etcd. The stored
     /// objects do not change.
     pub(crate) fn rewind_resource_version(&self, version: usize) {
@@ -336,8 +349,9 @@ impl FakeApiServer {
     }
 
     /// Returns the streaming response of a watch, which sends changes until the test ends all
-    /// watches. A watch from version 0 first sends all existing objects and a bookmark.
-    fn watch(&self, plural: &str, selector: &str, from_version: usize) -> Response {
+    /// watches. A watch from version 0 first sends all existing objects and a bookmark, which marks
+    /// the end of the list if `is_list` is true.
+    fn watch(&self, plural: &str, selector: &str, from_version: usize, is_list: bool) -> Response {
         let plural = plural.to_owned();
         let selector = selector.to_owned();
         let epoch = self.lock().watch_epoch;
@@ -350,7 +364,10 @@ impl FakeApiServer {
                     initial_events.push(json!({"type": "ADDED", "object": object}));
                 }
             }
-            let metadata = json!({"resourceVersion": version.to_string()});
+            let mut metadata = json!({"resourceVersion": version.to_string()});
+            if is_list {
+                metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
+            }
             let bookmark = json!({"kind": "", "apiVersion": "", "metadata": metadata});
             initial_events.push(json!({"type": "BOOKMARK", "object": bookmark}));
         }
@@ -554,6 +571,9 @@ async fn handle_request(
     let mut state = server.lock();
     let mut fault = state.take_injected_fault(&request);
     state.requests.push(request);
+    if path.name.is_some() || method != Method::GET {
+        state.single_object_requests.push(format!("{method} {}", uri.path()));
+    }
     state.last_headers = headers.clone();
     if let Some(response) = state.missing_api_response(&path) {
         return response;
@@ -572,7 +592,9 @@ async fn handle_request(
         if from_version == 0 && server.lock().has_old_etcd {
             return error_response(500, "InternalError", "RequestWatchProgress is disabled");
         }
-        return server.watch(plural, &selector, from_version);
+        let is_list =
+            query.contains_key("sendInitialEvents") && !server.lock().ignores_streamed_lists;
+        return server.watch(plural, &selector, from_version, is_list);
     }
 
     let stored = path.name.and_then(|name| server.get(plural, name));

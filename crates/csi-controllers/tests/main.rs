@@ -17,6 +17,7 @@ mod driver_outages;
 mod expansion;
 mod fake_api_server;
 mod fake_driver;
+mod finished_objects;
 mod group_snapshots;
 mod imported_volumes;
 mod in_tree_migration;
@@ -38,7 +39,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
-use csi_controllers::{Controller, Options, Settings};
+use csi_controllers::{ClusterOptions, Controller, Options, Settings};
 use csi_identity::{Agent, AgentOptions, ControllerCapability, Endpoint, Metrics, Monitor};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -114,6 +115,12 @@ impl TestCluster {
         );
         tokio::spawn(bind_pvcs(cluster.api.clone()));
         cluster
+    }
+
+    /// Configures the controllers for the volumes of all nodes, instead of the local volumes of one.
+    fn manage_all_nodes(&mut self) {
+        self.options.state_dir = None;
+        self.options.cluster = Some(ClusterOptions { strict_topology: true, ..Default::default() });
     }
 
     /// Replaces the controllers' settings with the settings from these space-separated command-line

@@ -45,7 +45,7 @@ async fn the_configured_csi_call_timeout_is_enforced_and_sent_to_the_driver_in_t
 async fn the_kube_api_qps_flag_throttles_the_requests_to_the_api_server() {
     let mut cluster = start_with_attachment().await;
     let started_at = Instant::now();
-    cluster.set_flags("--kube-api-qps=5 --kube-api-burst=1");
+    cluster.set_flags("--kube-api-qps=3 --kube-api-burst=1");
     cluster.run_controllers();
     eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
         .await;

@@ -23,8 +23,7 @@ pub(crate) async fn start_shared_cluster(controller: Controller) -> TestCluster 
     ])
     .await;
     cluster.options.controllers = vec![controller];
-    cluster.options.state_dir = None;
-    cluster.options.cluster = Some(ClusterOptions { strict_topology: true, ..Default::default() });
+    cluster.manage_all_nodes();
     cluster.add_node("node-1", "a");
     cluster.add_node("node-2", "b");
     for name in ["data", "attach"] {
@@ -217,8 +216,7 @@ async fn an_attach_and_detach_take_as_many_api_requests_as_with_external_attache
     let request_counts = |plural| {
         ["GET", "PATCH"].map(|verb| cluster.api.request_count(&format!("{verb} {plural}")))
     };
-    // The single GET request for each resource is the initial list.
-    assert_eq!(["volumeattachments", "persistentvolumes"].map(request_counts), [[1, 3], [1, 1]]);
+    assert_eq!(["volumeattachments", "persistentvolumes"].map(request_counts), [[0, 3], [0, 1]]);
 }
 
 #[tokio::test]

@@ -43,7 +43,7 @@ pub(crate) use self::priority_mutex::{PriorityGuard, PriorityMutex};
 use self::proxy::ApiServerProxy;
 pub(crate) use self::rate_limit::{RateLimiter, with_retry_flag};
 use self::tls::TlsSettings;
-use self::transport::{ClientPurpose, HttpTransport};
+use self::transport::{ClientPurpose, HttpTransport, query_parameters};
 
 /// The default `User-Agent` header. The API server records the part before the slash as the field
 /// manager of our writes.
@@ -202,10 +202,14 @@ impl ApiServer {
         let limiter = Arc::new(ConcurrencyLimiter::new(max_concurrent_requests, rate_limiter));
         let service = service_fn(move |request: Request<Body>| {
             let timeout = if request.method().is_safe() { READ_TIMEOUT } else { WRITE_TIMEOUT };
+            let is_next_page =
+                query_parameters(request.uri()).any(|parameter| parameter.starts_with("continue="));
             let limiter = Arc::clone(&limiter);
             let service = Timeout::new(service.clone(), timeout);
             let response: BoxFuture<'static, _> = Box::pin(service.oneshot(request));
-            async move { limiter.run(response).await }
+            // A list counts as one request for both limits, as the unpaginated lists of the upstream
+            // sidecars do. Otherwise, 10,000 objects would take 20 s at 5 requests per second.
+            async move { if is_next_page { response.await } else { limiter.run(response).await } }
         });
         Ok(Client::new(service, &config.default_namespace))
     }

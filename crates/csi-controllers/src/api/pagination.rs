@@ -81,6 +81,25 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::api::client::{ApiServer, RateLimiter};
+
+    #[tokio::test]
+    async fn only_the_first_page_of_a_list_counts_for_the_rate_limit() {
+        let router = axum::Router::new().fallback(async |uri: http::Uri| {
+            let token = if uri.to_string().contains("continue=") { "" } else { "x" };
+            axum::Json(json!({"metadata": {"continue": token}, "items": [{"metadata": {}}]}))
+        });
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        tokio::spawn(async { axum::serve(listener, router).await });
+        let one_per_hour = RateLimiter::new(Some(1.0 / 3600.0), std::num::NonZeroU32::MIN);
+        let server = ApiServer::new(kube::Config::new(url)).unwrap();
+        let pvs = Api::<PersistentVolume>::all(server.new_client(1, one_per_hour).unwrap());
+        let mut object_count = 0;
+        let list = for_each_object(&pvs, ListParams::default(), |_| object_count += 1);
+        tokio::time::timeout(std::time::Duration::from_secs(60), list).await.unwrap().unwrap();
+        assert_eq!(object_count, 2);
+    }
 
     /// Checks that a paginated list returns an error if its second page fails. An incomplete list
     /// must not look complete, because the controllers delete and detach the volumes that no listed

@@ -13,16 +13,17 @@
 //! restored from a backup, and when the periodic resync is due. A *resync* reads all objects again,
 //! and so finds changes that were missed for any reason. Every wait for the server has a timeout.
 //!
-//! During a resync, a controller receives no new changes for that resource. A low `--kube-api-qps`
-//! therefore delays new work in a large cluster.
+//! During a resync, a controller receives no new changes for that resource.
 //!
 //! kube's `watcher` is not used, because it has no resync, and stops permanently at an object that
 //! it cannot parse.
 
 mod event_stream;
 mod session;
+mod streamed_list;
 
 use std::convert::Infallible;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::event_stream::WatchEventStream;
 pub(crate) use self::session::{WatchFailure, WatchHealth, WatchIntervals, WatchSession};
+use self::streamed_list::StreamedList;
 use crate::api::error::ReconcileError;
 use crate::api::objects::{Api, ApiObject};
 use crate::api::pagination::PaginatedList;
@@ -55,9 +57,11 @@ pub(crate) type WatchListener<K> = Box<dyn Fn(&Event<K>) + Send + Sync>;
 /// How a watch gets the objects that already exist when the watch starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InitialSync {
-    /// The watch reads the existing objects with a paginated list. It reports the event `Init`, one
-    /// `InitApply` for each object, and then `InitDone`. Before Kubernetes 1.34, etcd has to serve
-    /// this list.
+    /// The watch lists the existing objects. It reports the event `Init`, one `InitApply` for each
+    /// object, and then `InitDone`.
+    ///
+    /// The first list is a [`streamed_list`] if the server supports that. Later lists are
+    /// paginated, because they have to work when watches do not.
     List,
     /// The API server sends the existing objects from its cache at the start of the watch request,
     /// and the watch reports each as an `Apply` event. This is cheap enough for every node of a
@@ -82,6 +86,7 @@ impl<K: ApiObject> WatchSpec<K> {
         let mut relist_signal = session.relist_signal();
         let watch_health = session.register_watch(self.objects.plural(), self.is_essential);
         let mut watcher = RunningWatch {
+            tries_streamed_list: self.initial_sync == InitialSync::List,
             watch: self,
             session,
             watch_health,
@@ -127,6 +132,8 @@ struct RunningWatch<K> {
     /// How many times in a row the server has refused to send the existing objects at the start of
     /// a watch request.
     stream_refusals: u32,
+    /// Whether the watch still has to make its only attempt at a [`streamed_list`].
+    tries_streamed_list: bool,
     backoff: Duration,
 }
 
@@ -141,6 +148,13 @@ impl<K: ApiObject> RunningWatch<K> {
         if self.stream_refusals > 0 {
             sleep(MAX_BACKOFF.mul_f64(fastrand::f64() / 2.0)).await;
         }
+        let mut connection = self.session.subscribe_to_connection();
+        let client = connection.borrow().clone();
+        let open_stream = if take(&mut self.tries_streamed_list) {
+            self.stream_list(&client).await
+        } else {
+            None
+        };
         // A streaming watch falls back to a list only at the second refusal, because one transient
         // error must not make thousands of nodes list all objects.
         let needs_list = self.watch.initial_sync == InitialSync::List || self.stream_refusals >= 2;
@@ -150,10 +164,8 @@ impl<K: ApiObject> RunningWatch<K> {
         {
             return self.record_failure_and_back_off(error.into()).await;
         }
-        let mut connection = self.session.subscribe_to_connection();
-        let client = connection.borrow().clone();
         let result = tokio::select! {
-            result = self.watch_changes(&client) => result,
+            result = self.watch_changes(&client, open_stream) => result,
             _ = connection.changed() => return,
         };
         match result {
@@ -169,6 +181,30 @@ impl<K: ApiObject> RunningWatch<K> {
             }
             Err(error) => self.record_failure_and_back_off(error).await,
         }
+    }
+
+    /// Does the work of [`Self::list`] with a watch request, and returns the rest of that request's
+    /// response. Returns `None` if the objects still have to be listed.
+    async fn stream_list(&mut self, client: &Client) -> Option<WatchEventStream<K>> {
+        let WatchSpec { objects, label_selector, .. } = &self.watch;
+        let seconds = self.session.intervals().watch_seconds;
+        let handle = |object| {
+            if self.object_count == 0 {
+                (self.listener)(&Event::Init);
+            }
+            self.object_count = self.object_count.saturating_add(1);
+            (self.listener)(&Event::InitApply(object));
+        };
+        let list =
+            StreamedList::read(objects, client, label_selector.clone(), seconds, handle).await?;
+        if self.object_count == 0 {
+            (self.listener)(&Event::Init);
+        }
+        (self.listener)(&Event::InitDone);
+        self.last_sync = Instant::now();
+        self.session.record_streamed_list();
+        self.set_version(Some(list.version));
+        Some(list.changes)
     }
 
     /// Lists all objects, passes them to the listener, and stores the list's resourceVersion.
@@ -211,8 +247,13 @@ impl<K: ApiObject> RunningWatch<K> {
     }
 
     /// Makes one watch request, and passes its events to the listener until the request ends, or
-    /// until it is time to read all objects again.
-    async fn watch_changes(&mut self, client: &Client) -> Result<(), ReconcileError> {
+    /// until it is time to read all objects again. With `open_stream`, this function continues that
+    /// request instead.
+    async fn watch_changes(
+        &mut self,
+        client: &Client,
+        open_stream: Option<WatchEventStream<K>>,
+    ) -> Result<(), ReconcileError> {
         let has_failed = self.watch_health.failure().is_some();
         let path = self.watch.objects.single_key_path();
         self.watch_health.on_request(path);
@@ -231,11 +272,14 @@ impl<K: ApiObject> RunningWatch<K> {
         let start_version = self.version.as_deref().unwrap_or("0");
         let query =
             WatchParams { label_selector: self.watch.label_selector.clone(), ..Default::default() };
-        let mut event_stream =
+        let mut event_stream = if let Some(event_stream) = open_stream {
+            event_stream
+        } else {
             match self.watch.objects.watch(client, query, start_version, timeout_seconds).await {
                 Ok(response) => WatchEventStream::new(response),
                 Err(error) => return self.handle_watch_error(error),
-            };
+            }
+        };
         self.watch_health.on_response(event_stream.is_http2);
         if is_streaming {
             self.last_sync = start;

@@ -1,77 +1,16 @@
-//! Watches, reads and patches the bound PVCs of this driver and their PVs, for the resizer.
-
-use std::sync::Arc;
+//! Reads and patches the bound PVCs of this driver and their PVs, for the resizer.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::api::Patch;
-use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::watch_index::WatchIndex;
 use crate::runtime::context::ControllerContext;
-use crate::runtime::queue::WorkQueue;
-use crate::runtime::shared_watches::SharedWatches;
+use crate::runtime::managed_pvcs::pv_name;
 use crate::volumes::ownership::ObjectOwner;
-
-/// Adds watch listeners that put each PVC into `queue` for which `needs_work` returns true. A
-/// resizer on a node skips the PVCs of other nodes.
-///
-/// The resizer still has to check the PV of each queued PVC, because a PVC that was bound to a
-/// different PV keeps annotations that name its old driver and node.
-pub(super) fn watch_pvcs(
-    context: &ControllerContext,
-    watches: &mut SharedWatches,
-    queue: &WorkQueue,
-    needs_work: impl Fn(&PersistentVolumeClaim) -> bool + Send + Sync + 'static,
-) {
-    // Each node knows the names of its own PVs, so that not every node has to read every PVC.
-    let local_pvs = WatchIndex::<()>::default();
-    if context.driver.local_node().is_some() {
-        let local_pvs = local_pvs.clone();
-        let queue = queue.clone();
-        watches.pv_listeners.push(Box::new(move |event| {
-            let is_new = local_pvs.update(event, |pv| {
-                let claim_ref = pv.spec.as_ref()?.claim_ref.as_ref()?;
-                claim_ref.uid.is_some().then_some(())
-            });
-            // The watch of PVCs may have shown the PVC before this PV was known.
-            if is_new
-                && let Event::Apply(pv) = event
-                && let Some(pvc_id) = bound_pvc_id(pv)
-            {
-                queue.add(pvc_id);
-            }
-        }));
-    }
-    let driver = Arc::clone(&context.driver);
-    let queue = queue.clone();
-    watches.pvc_listeners.push(Box::new(move |event| match event {
-        Event::Apply(pvc) | Event::InitApply(pvc) => {
-            let may_be_managed = driver.local_node().is_none()
-                || driver.owner_of_pvc(pvc) == Some(ObjectOwner::ThisProcess)
-                || local_pvs.get(pv_name(pvc)).is_some();
-            queue.on_watch_event(pvc, may_be_managed && needs_work(pvc));
-        }
-        Event::Delete(pvc) => queue.add_or_cancel(ObjectId::from_object(pvc), false),
-        Event::Init | Event::InitDone => {}
-    }));
-}
-
-/// Returns the ID of the PVC that a PV is bound to, or None if the PV is not bound.
-pub(super) fn bound_pvc_id(pv: &PersistentVolume) -> Option<ObjectId> {
-    let claim_ref = pv.spec.as_ref()?.claim_ref.as_ref()?;
-    let is_bound = pv.status.as_ref()?.phase.as_deref() == Some("Bound");
-    is_bound.then(|| ObjectId::from(claim_ref))
-}
-
-/// Returns the name of a PVC's PV, or an empty string if the PVC names no PV.
-pub(super) fn pv_name(pvc: &PersistentVolumeClaim) -> &str {
-    pvc.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
-}
 
 /// Reads the PV of a PVC. Returns None unless the PV is bound to this PVC and this process manages
 /// the PV.

@@ -16,6 +16,7 @@
 //! With `RecoverVolumeExpansionFailure=false`, only the PVC's conditions show the progress, and each
 //! attempt uses the requested size.
 
+mod annotated_pvs;
 mod free_space;
 mod pvc_status;
 
@@ -27,98 +28,55 @@ use csi_proto::csi::v1::{CapacityRange, ControllerExpandVolumeRequest};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{ApiResource, DynamicObject, ListParams};
-use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
 use serde_json::{Value, json};
 use tonic::Code;
 
+use self::annotated_pvs::AnnotatedPvs;
 use self::pvc_status::{
     ExpansionProgress, PRE_RESIZE_CAPACITY_ANNOTATION, actual_size, expansion_patch,
-    has_reached_pv_capacity, is_refused_by_node, is_used_by_pod, needs_expansion_or_repair,
-    next_target_size, outdated_status_patch, pv_capacity,
+    has_reached_pv_capacity, is_refused_by_node, is_used_by_pod, next_target_size,
+    outdated_status_patch, pv_capacity, remaining_work,
 };
-use super::bound_pvcs::{self, patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
+use super::bound_pvcs::{patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
 use crate::api::client::PriorityMutex;
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
-use crate::api::watch_index::WatchIndex;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
+use crate::runtime::managed_pvcs::{ManagedPvcs, pv_name};
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::capacity_changes::CapacityChange;
-use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::{csi_conversion, secrets};
 
 /// Starts the reconciler that expands volumes. The watches of PVCs and PVs fill its work queue.
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let filter = WorkFilter {
-        has_recovery: context.config.features.expansion_recovery,
-        annotated_pvs: WatchIndex::default(),
-    };
+    let annotated_pvs = AnnotatedPvs::default();
     let reconciler = ExpansionReconciler {
         context: context.clone(),
-        filter: filter.clone(),
+        annotated_pvs: annotated_pvs.clone(),
         reservation_lock: PriorityMutex::default(),
         forbidden_warning: Once::new(),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
-    filter.watch_pvs(context, watches, queue.clone());
-    bound_pvcs::watch_pvcs(context, watches, &queue, move |pvc| filter.needs_work(pvc));
+    let has_recovery = context.config.features.expansion_recovery;
+    let pvcs =
+        ManagedPvcs::watch(context, watches, &queue, move |pvc| remaining_work(pvc, has_recovery));
+    annotated_pvs::watch(context, watches, queue.clone(), pvcs, annotated_pvs);
     if context.driver.local_node().is_some() {
         // Any change to a PV of this node may have freed space for a waiting expansion.
         watches.pv_listeners.push(Box::new(move |_| queue.wake_all()));
     }
 }
 
-/// Decides from the watches alone which PVCs need the reconciler, so that a finished expansion costs
-/// no request.
-#[derive(Clone)]
-struct WorkFilter {
-    /// The feature gate `RecoverVolumeExpansionFailure`.
-    has_recovery: bool,
-    /// The PVs of this process that have the annotation with their old size.
-    annotated_pvs: WatchIndex<()>,
-}
-
-impl WorkFilter {
-    fn needs_work(&self, pvc: &PersistentVolumeClaim) -> bool {
-        needs_expansion_or_repair(pvc, self.has_recovery)
-            || self.annotated_pvs.get(bound_pvcs::pv_name(pvc)).is_some()
-    }
-
-    /// Adds the watch listener that updates `annotated_pvs`.
-    fn watch_pvs(
-        &self,
-        context: &ControllerContext,
-        watches: &mut SharedWatches,
-        queue: WorkQueue,
-    ) {
-        let annotated_pvs = self.annotated_pvs.clone();
-        let driver = Arc::clone(&context.driver);
-        watches.pv_listeners.push(Box::new(move |event| {
-            let is_new = annotated_pvs.update(event, |pv| {
-                let is_annotated = pv.annotations().contains_key(PRE_RESIZE_CAPACITY_ANNOTATION);
-                (is_annotated && driver.owner_of_pv(pv) == ObjectOwner::ThisProcess).then_some(())
-            });
-            // The watch of PVCs may have shown the PVC before this annotation was known.
-            if is_new
-                && let Event::Apply(pv) | Event::InitApply(pv) = event
-                && let Some(pvc_id) = bound_pvcs::bound_pvc_id(pv)
-            {
-                queue.add(pvc_id);
-            }
-        }));
-    }
-}
-
 /// The reconciler that expands the volume of each PVC that requests a larger size.
 struct ExpansionReconciler {
     context: ControllerContext,
-    filter: WorkFilter,
+    annotated_pvs: AnnotatedPvs,
     /// The lock that is held while the resizer checks the free space for an expansion and writes
     /// the new size into the PV, so that two expansions cannot both count on the same free space.
     reservation_lock: PriorityMutex<()>,
@@ -144,7 +102,9 @@ impl Reconciler for ExpansionReconciler {
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, driver_watch, config, .. } = &self.context;
         let pvc = &id.read_object(client).await?;
-        if !self.filter.needs_work(pvc) {
+        if remaining_work(pvc, config.features.expansion_recovery).is_none()
+            && self.annotated_pvs.get(pv_name(pvc)).is_none()
+        {
             return Ok(());
         }
         let Some(pv) = &read_managed_pv(&self.context, pvc).await? else { return Ok(()) };
@@ -297,18 +257,14 @@ impl ExpansionReconciler {
     /// Fails an expansion because ControllerExpandVolume has returned `reported_bytes`, which is
     /// less than the requested size.
     ///
-    /// If the PV's capacity is above `reported_bytes`, it is lowered. The capacity is never raised,
-    /// so that the user can still lower the PVC's request to `reported_bytes`.
+    /// The PV keeps its capacity. The reported size may be wrong, for example in another unit, and
+    /// the user must still be able to lower the PVC's request to that size.
     async fn fail_as_too_small(
         &self,
         target: ExpansionTarget<'_>,
         reported_bytes: i64,
     ) -> Result<(), ReconcileError> {
         let reported_size = bytes_to_quantity(reported_bytes);
-        if pv_capacity(target.pv).and_then(quantity_to_bytes) > Some(reported_bytes) {
-            let patch = json!({"spec": {"capacity": {"storage": reported_size}}});
-            patch_pv(&self.context.client, target.pv, patch).await?;
-        }
         let reason = format!(
             "expected a volume of {}, but the driver reports {} after the expansion",
             target.size.0, reported_size.0

@@ -17,11 +17,12 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use self::pvc_status::{ModificationProgress, ModificationStep, modification_patch, next_step};
-use super::bound_pvcs::{self, patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
+use super::bound_pvcs::{patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::well_known_names::MODIFY_SECRET_ANNOTATIONS;
 use crate::runtime::context::ControllerContext;
+use crate::runtime::managed_pvcs::{ManagedPvcs, PvcWork};
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::parameters::extra_metadata_parameters;
@@ -32,8 +33,9 @@ use crate::volumes::{attributes_class, csi_conversion, secrets};
 pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let reconciler = ModificationReconciler { context: context.clone() };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
-    let needs_work = |pvc: &PersistentVolumeClaim| next_step(pvc) != ModificationStep::Nothing;
-    bound_pvcs::watch_pvcs(context, watches, &queue, needs_work);
+    ManagedPvcs::watch(context, watches, &queue, |pvc| {
+        (next_step(pvc) != ModificationStep::Nothing).then_some(PvcWork::Always)
+    });
 }
 
 /// The reconciler that applies each PVC's VolumeAttributesClass to its volume.

@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep_until};
 use self::attempts::BackoffRange;
 pub(crate) use self::attempts::RetryState;
 use self::schedule::{QueueSchedule, StartedAttempt};
+pub(crate) use self::user_edits::metadata_fingerprint;
 use crate::api::client::with_retry_flag;
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
@@ -128,13 +129,15 @@ impl WorkQueue {
     pub(crate) fn on_watch_event(&self, object: &impl Resource, needs_work: bool) {
         let id = ObjectId::from_object(object);
         if needs_work {
-            let fingerprint = user_edits::metadata_fingerprint(object);
-            self.update_schedule(|schedule| {
-                schedule.add_from_watch(id, fingerprint, Instant::now());
-            });
+            self.add_from_watch(id, metadata_fingerprint(object));
         } else {
             self.add_or_cancel(id, false);
         }
+    }
+
+    /// Queues an object that a watch has reported with this [`metadata_fingerprint`].
+    pub(crate) fn add_from_watch(&self, id: ObjectId, fingerprint: u64) {
+        self.update_schedule(|schedule| schedule.add_from_watch(id, fingerprint, Instant::now()));
     }
 
     /// Moves the next attempt to reconcile a queued object forward to now. Does nothing if the

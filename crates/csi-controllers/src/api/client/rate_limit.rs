@@ -1,9 +1,11 @@
 //! Limits the rate of requests to the API server.
 //!
-//! Requests for Leases and watches are never limited. A *retry* is a task that reconciles an object
-//! whose last attempt has failed. All retries wait for one lock, and only the retry that holds the
-//! lock competes for a token of the token bucket. Any other request therefore waits for at most one
-//! retry, and the limit still holds for all requests together.
+//! Requests for Leases, watches and the later pages of a list are never limited.
+//!
+//! A *retry* is a task that reconciles an object whose last attempt has failed. All retries wait
+//! for one lock, and only the retry that holds the lock competes for a token of the token bucket.
+//! Any other request therefore waits for at most one retry, and the limit still holds for all
+//! requests together.
 
 use std::cell::Cell;
 use std::num::NonZeroU32;

@@ -302,7 +302,7 @@ fn proxy_error(proxy: &Uri, error: BoxError) -> BoxError {
     ConnectError(format!("proxy {proxy}: {}", ConnectError::from_error(&*error))).into()
 }
 
-fn query_parameters(uri: &Uri) -> impl Iterator<Item = &str> {
+pub(super) fn query_parameters(uri: &Uri) -> impl Iterator<Item = &str> {
     uri.query().unwrap_or_default().split('&')
 }
 

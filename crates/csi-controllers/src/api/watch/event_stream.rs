@@ -8,6 +8,7 @@ use http_body_util::{BodyDataStream, BodyExt};
 use kube::ResourceExt;
 use kube::client::Body;
 use kube::runtime::watcher::Event;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::api::managed_fields::WithoutManagedFields;
@@ -35,6 +36,8 @@ pub(crate) struct ParsedWatchEvent<K> {
     /// The resourceVersion that this watch event carries.
     pub(super) version: Option<String>,
     pub(super) is_bookmark: bool,
+    /// Whether this event is the bookmark after the last object of a streamed list.
+    pub(super) ends_list: bool,
 }
 
 impl<K: ApiObject> WatchEventStream<K> {
@@ -96,6 +99,7 @@ impl<K: ApiObject> ParsedWatchEvent<K> {
                 event: Some(Box::new(to_event(object))),
                 version,
                 is_bookmark: false,
+                ends_list: false,
             });
         }
         let line = parse::parse_watch_line::<&RawValue>(line)?;
@@ -105,7 +109,10 @@ impl<K: ApiObject> ParsedWatchEvent<K> {
             "DELETED" => true,
             "BOOKMARK" => {
                 let version = parse::parse_minimal_metadata(text).resource_version;
-                return Ok(Self { event: None, version, is_bookmark: true });
+                let bookmark: Value = serde_json::from_str(text).unwrap_or_default();
+                let ends_list =
+                    bookmark["metadata"]["annotations"]["k8s.io/initial-events-end"] == "true";
+                return Ok(Self { event: None, version, is_bookmark: true, ends_list });
             }
             "ERROR" => {
                 let status =
@@ -123,7 +130,7 @@ impl<K: ApiObject> ParsedWatchEvent<K> {
             }
         };
         let event = object.map(if is_deletion { Event::Delete } else { Event::Apply });
-        Ok(Self { event: event.map(Box::new), version, is_bookmark: false })
+        Ok(Self { event: event.map(Box::new), version, is_bookmark: false, ends_list: false })
     }
 }
 

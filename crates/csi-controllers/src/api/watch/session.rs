@@ -20,10 +20,12 @@ use kube::api::{ListParams, Request};
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::streamed_list::StreamedList;
 use crate::api::client::ApiServer;
 use crate::api::error::ReconcileError;
+use crate::api::objects::{Api, ApiObject};
 use crate::api::{objects, parse};
 
 /// The timeout of the read request that tests the watches' connection to the API server.
@@ -85,6 +87,8 @@ struct SessionState {
     /// Notified after a watch has failed, so that the connection to the API server is tested
     /// earlier than planned.
     check_requested: Notify,
+    /// The time when a watch last completed a streamed list, or else the start of the session.
+    last_streamed_list: Mutex<Instant>,
     /// The health of each registered watch.
     watch_health: Mutex<Vec<Weak<WatchHealth>>>,
 }
@@ -147,6 +151,7 @@ impl WatchSession {
             min_resync_interval: Mutex::new(MIN_RESYNC_INTERVAL),
             relist_signal: watch::Sender::default(),
             check_requested: Notify::new(),
+            last_streamed_list: Mutex::new(Instant::now()),
             watch_health: Mutex::default(),
         }))
     }
@@ -189,7 +194,15 @@ impl WatchSession {
             sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
             if connection_health.failure().is_none() {
                 let remaining = check_interval.saturating_sub(recheck_interval);
-                _ = timeout(remaining, self.0.check_requested.notified()).await;
+                let is_due = async {
+                    sleep(remaining).await;
+                    let last_list = *self.0.last_streamed_list.lock();
+                    sleep_until(last_list + check_interval).await;
+                };
+                tokio::select! {
+                    () = is_due => {}
+                    () = self.0.check_requested.notified() => {}
+                }
             }
             check_number += 1;
             let Some(target) = self.select_check_target(check_number) else {
@@ -210,6 +223,24 @@ impl WatchSession {
                 _ => connection_health.record_success(),
             }
         }
+    }
+
+    /// Calls `handle` for each existing object of one kind, with a single request. Returns false if
+    /// that list is refused or incomplete, so that the caller needs a paginated list.
+    pub(crate) async fn stream_objects<K: ApiObject>(
+        &self,
+        objects: &Api<K>,
+        handle: impl FnMut(K),
+    ) -> bool {
+        let client = self.0.connection.borrow().clone();
+        let seconds = self.0.intervals.watch_seconds;
+        StreamedList::read(objects, &client, None, seconds, handle).await.is_some()
+    }
+
+    /// Postpones the next test of the connection, because a streamed list has just proved that the
+    /// connection delivers current data.
+    pub(super) fn record_streamed_list(&self) {
+        *self.0.last_streamed_list.lock() = Instant::now();
     }
 
     pub(super) fn intervals(&self) -> WatchIntervals {

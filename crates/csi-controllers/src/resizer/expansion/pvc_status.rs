@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::api::pvc_conditions::{self, PvcCondition};
 use crate::api::quantity::quantity_to_bytes;
+use crate::runtime::managed_pvcs::PvcWork;
 
 /// The PV annotation that holds the size of a volume before an expansion, until the kubelet has
 /// finished that expansion.
@@ -66,12 +67,56 @@ fn allocated_size(pvc: &PersistentVolumeClaim) -> Option<&Quantity> {
     pvc.status.as_ref()?.allocated_resources.as_ref()?.get(STORAGE_RESOURCE)
 }
 
-/// Returns whether a PVC alone shows work for the resizer: it requests more than the size of its
-/// volume, or its recovery fields may be outdated.
-pub(super) fn needs_expansion_or_repair(pvc: &PersistentVolumeClaim, has_recovery: bool) -> bool {
-    let Some(actual_bytes) = actual_size(pvc).and_then(quantity_to_bytes) else { return false };
-    let requests_more = requested_size(pvc).and_then(quantity_to_bytes) > Some(actual_bytes);
-    requests_more || if has_recovery { is_with_kubelet(pvc) } else { has_recovery_fields(pvc) }
+/// Returns what a PVC alone shows about the resizer's work. Returns `None` if the PVC has its
+/// requested size, and nothing in its status can be outdated.
+pub(super) fn remaining_work(pvc: &PersistentVolumeClaim, has_recovery: bool) -> Option<PvcWork> {
+    actual_size(pvc).and_then(quantity_to_bytes)?;
+    let may_have_outdated_fields = if has_recovery {
+        is_with_kubelet(pvc) && unfinished_target(pvc).is_none()
+    } else {
+        has_recovery_fields(pvc)
+    };
+    if may_have_outdated_fields || has_obsolete_error(pvc) {
+        return Some(PvcWork::Always);
+    }
+    requests_more(pvc)
+        .then(|| pv_bytes_for_kubelet(pvc).map_or(PvcWork::Always, PvcWork::IfPvIsBelow))
+}
+
+/// Returns whether a PVC requests more than the size of its volume.
+fn requests_more(pvc: &PersistentVolumeClaim) -> bool {
+    requested_size(pvc).and_then(quantity_to_bytes) > actual_size(pvc).and_then(quantity_to_bytes)
+}
+
+/// Returns whether a PVC shows the resizer's error although it has its requested size, for example
+/// because an administrator has expanded the volume by hand.
+fn has_obsolete_error(pvc: &PersistentVolumeClaim) -> bool {
+    has_condition(pvc, RESIZE_ERROR_CONDITION) && !requests_more(pvc)
+}
+
+fn has_condition(pvc: &PersistentVolumeClaim, type_: &str) -> bool {
+    pvc_conditions::find_true_condition(pvc, type_).is_some()
+}
+
+/// Returns the target size of a PVC's latest expansion, unless the volume has reached that size.
+fn unfinished_target(pvc: &PersistentVolumeClaim) -> Option<&Quantity> {
+    let actual_bytes = actual_size(pvc).and_then(quantity_to_bytes);
+    allocated_size(pvc).filter(|size| quantity_to_bytes(size) > actual_bytes)
+}
+
+/// Returns the size that the PV must have, so that the kubelet can continue a PVC's expansion.
+/// Returns `None` if the PVC does not wait for the kubelet.
+fn pv_bytes_for_kubelet(pvc: &PersistentVolumeClaim) -> Option<i64> {
+    let requested_bytes = quantity_to_bytes(requested_size(pvc)?)?;
+    match resize_status(pvc) {
+        Some("NodeResizePending" | "NodeResizeInProgress") => {
+            let target_bytes = unfinished_target(pvc).and_then(quantity_to_bytes);
+            Some(target_bytes.unwrap_or(requested_bytes).min(requested_bytes))
+        }
+        Some(_) => None,
+        // Without the recovery fields, only the condition shows that the kubelet has to continue.
+        None => has_condition(pvc, FILESYSTEM_PENDING_CONDITION).then_some(requested_bytes),
+    }
 }
 
 /// Returns whether the resize status of a PVC says that it is the kubelet's turn.
@@ -149,32 +194,27 @@ pub(super) fn next_target_size<'a>(
     let pv_bytes = quantity_to_bytes(pv_capacity(pv)?)?;
     let is_pv_large_enough = pv_bytes >= requested_bytes;
     // A target that the volume has reached must not be repeated, or the PVC would never grow.
-    let unfinished_target =
-        allocated_size(pvc).filter(|size| quantity_to_bytes(size) > Some(actual_bytes));
-    let last_target = unfinished_target.unwrap_or(requested);
-    let has_condition = |type_| pvc_conditions::find_true_condition(pvc, type_).is_some();
+    let last_target = unfinished_target(pvc).unwrap_or(requested);
     let status = resize_status(pvc);
 
-    if matches!(status, Some("NodeResizePending" | "NodeResizeInProgress")) {
-        let pv_lacks_last_target = quantity_to_bytes(last_target) > Some(pv_bytes);
-        return (!is_pv_large_enough && pv_lacks_last_target).then_some(last_target);
-    }
-    // Without the recovery fields, only the condition shows that the kubelet has to continue.
-    if status.is_none() && is_pv_large_enough && has_condition(FILESYSTEM_PENDING_CONDITION) {
+    if pv_bytes_for_kubelet(pvc).is_some_and(|needed_bytes| pv_bytes >= needed_bytes) {
         return None;
+    }
+    if matches!(status, Some("NodeResizePending" | "NodeResizeInProgress")) {
+        return Some(last_target);
     }
     if !has_controller_expansion {
         return Some(requested);
     }
-    let driver_may_be_busy =
-        status == Some("ControllerResizeInProgress") && !has_condition(RESIZE_ERROR_CONDITION);
-    let must_finish_last_target =
-        status == Some("NodeResizeInfeasible") || driver_may_be_busy || is_pv_large_enough;
+    let driver_may_have_begun = (status == Some("ControllerResizeInProgress")
+        || is_pv_large_enough)
+        && !has_condition(pvc, RESIZE_ERROR_CONDITION);
+    let must_finish_last_target = status == Some("NodeResizeInfeasible") || driver_may_have_begun;
     Some(if must_finish_last_target { last_target } else { requested })
 }
 
-/// Builds the merge patch that removes outdated recovery fields from a PVC's status, or returns
-/// `None` if the PVC has none.
+/// Builds the merge patch that removes an obsolete error and outdated recovery fields from a PVC's
+/// status, or returns `None` if the PVC has neither.
 ///
 /// If `has_recovery` is false, both fields are outdated, because nothing updates them. Otherwise,
 /// the resize status is outdated if an old kubelet has finished the expansion without clearing it.
@@ -187,14 +227,17 @@ pub(super) fn outdated_status_patch(
         "metadata": {"resourceVersion": pvc.metadata.resource_version},
         "status": {"allocatedResourceStatuses": {STORAGE_RESOURCE: null}},
     });
+    let has_obsolete_error = has_obsolete_error(pvc);
+    if has_obsolete_error {
+        let types = [RESIZING_CONDITION, RESIZE_ERROR_CONDITION];
+        patch["status"]["conditions"] = json!(pvc_conditions::replace_conditions(pvc, &types, []));
+    }
     if !has_recovery {
         patch["status"]["allocatedResources"] = json!({STORAGE_RESOURCE: null});
-        return has_recovery_fields(pvc).then_some(patch);
+        return (has_obsolete_error || has_recovery_fields(pvc)).then_some(patch);
     }
-    let has_reached_target = actual_size(pvc).and_then(quantity_to_bytes)
-        >= allocated_size(pvc).and_then(quantity_to_bytes);
-    let is_finished = has_reached_target && has_reached_pv_capacity(pvc, pv);
-    (is_with_kubelet(pvc) && is_finished).then_some(patch)
+    let is_finished = unfinished_target(pvc).is_none() && has_reached_pv_capacity(pvc, pv);
+    (has_obsolete_error || (is_with_kubelet(pvc) && is_finished)).then_some(patch)
 }
 
 /// Builds the merge patch that writes the progress of an expansion into a PVC's status. The patch
@@ -318,6 +361,8 @@ mod tests {
             ("2G", "1G", "3G", "NodeResizePending", "3G", "", ""),
             // The driver has rounded the last size up, and the user now requests that size.
             ("10Gi", "10G", "10G", "", "10Gi", "10Gi", "10Gi"),
+            // The PV was edited to a size that the driver cannot provide.
+            ("5G", "3G", "10G", final_error, "10G", "5G", "5G"),
             // The user has lowered the request to the current size.
             ("1G", "1G", "3G", "ControllerResizeInfeasible", "1G", "", ""),
         ] {
@@ -372,8 +417,8 @@ mod tests {
             ("1Gi", "", "", "", false, false),
         ] {
             let pvc = bound_pvc(requested, actual, allocated, resize_status);
-            assert_eq!(needs_expansion_or_repair(&pvc, true), with_recovery, "{pvc:?}");
-            assert_eq!(needs_expansion_or_repair(&pvc, false), without_recovery, "{pvc:?}");
+            assert_eq!(remaining_work(&pvc, true).is_some(), with_recovery, "{pvc:?}");
+            assert_eq!(remaining_work(&pvc, false).is_some(), without_recovery, "{pvc:?}");
         }
     }
 

@@ -62,7 +62,10 @@ pub(super) fn next_step(pvc: &PersistentVolumeClaim) -> ModificationStep<'_> {
         ModificationStep::Change(target_class)
     } else if !requested_class.is_empty() {
         ModificationStep::Change(requested_class)
-    } else if pvc_conditions::find_true_condition(pvc, MODIFYING_CONDITION).is_some() {
+    } else if MODIFICATION_CONDITIONS
+        .iter()
+        .any(|type_| pvc_conditions::find_true_condition(pvc, type_).is_some())
+    {
         ModificationStep::Cancel
     } else {
         ModificationStep::Nothing
@@ -112,8 +115,9 @@ pub(super) fn modification_patch(
                 "conditions": conditions_while_modifying(pvc, &message, Some(error)),
             })
         }
+        // As in external-resizer, `modifyVolumeStatus` stays: the volume may be partly modified.
         ModificationProgress::Cancelled => json!({
-            "conditions": pvc_conditions::replace_conditions(pvc, &[MODIFYING_CONDITION], []),
+            "conditions": pvc_conditions::replace_conditions(pvc, &MODIFICATION_CONDITIONS, []),
         }),
         ModificationProgress::Finished => json!({
             "currentVolumeAttributesClassName": class_name,

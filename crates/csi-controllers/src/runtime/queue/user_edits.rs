@@ -9,7 +9,7 @@ use crate::api::well_known_names::{NODE_ID_ANNOTATION, OWN_KEY_PREFIX, SELECTED_
 
 /// Returns a hash of an object's labels and annotations, without the keys that the controllers
 /// write themselves.
-pub(super) fn metadata_fingerprint(object: &impl ResourceExt) -> u64 {
+pub(crate) fn metadata_fingerprint(object: &impl ResourceExt) -> u64 {
     let mut hasher = DefaultHasher::new();
     for (key, value) in object.labels().iter().chain(object.annotations()) {
         if !is_written_by_controllers(key) {
