@@ -31,6 +31,7 @@ mod retries;
 mod settings;
 mod shared_volumes;
 mod snapshots;
+mod source_protection;
 mod status_causes;
 mod tenant_isolation;
 mod webhooks;

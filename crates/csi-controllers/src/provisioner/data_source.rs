@@ -23,7 +23,7 @@ use crate::volumes::migration::InTreePlugin;
 use crate::volumes::ownership::ObjectOwner;
 
 /// The kind of object from which a new volume gets its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 pub(super) enum SourceKind {
     Snapshot,
     #[serde(rename = "Claim")]

@@ -390,6 +390,8 @@ impl PvcReconciler {
             Some(plugin) => Arc::new(plugin.storage_class_to_csi(Arc::unwrap_or_clone(class))?),
             None => class,
         };
+        // The source comes first, so that it is protected whatever fails afterwards.
+        let source = Box::pin(self.resolve_and_protect_source(&pvc)).await?;
         let request = ProvisioningRequest::new(*pvc, class, config)?;
         let topology = self.choose_topology(&request, attempts).await?.map(Arc::new);
         let attributes = match request.attributes_class_name() {
@@ -398,20 +400,31 @@ impl PvcReconciler {
             }
             None => Default::default(),
         };
+        Ok(ProvisioningRequest { topology, attributes, source, ..request })
+    }
+
+    /// Reads and checks the PVC or VolumeSnapshot that a PVC clones or restores, and keeps that
+    /// source from being deleted. Returns None if the PVC has no such source.
+    async fn resolve_and_protect_source(
+        &self,
+        pvc: &PersistentVolumeClaim,
+    ) -> Result<Option<ResolvedSource>, ReconcileError> {
+        let ControllerContext { client, driver, config, .. } = &self.context;
+        let Some(spec) = &pvc.spec else { return Ok(None) };
+        let PvcDataSource::CloneOrRestore(kind, name) = PvcDataSource::from_pvc_spec(spec)? else {
+            return Ok(None);
+        };
+        let pvc_id = ObjectId::from_object(pvc);
         let target = RequestedVolume {
             driver,
-            namespace: request.pvc_ref.namespace.as_deref().unwrap_or_default(),
-            size_bytes: requested_bytes(&request.spec)?,
-            volume_mode: request.volume_mode(),
+            namespace: &pvc_id.key.namespace,
+            size_bytes: requested_bytes(spec)?,
+            volume_mode: spec.volume_mode.as_deref().unwrap_or("Filesystem"),
             may_convert_mode: !config.prevent_volume_mode_conversion,
         };
-        let source = match PvcDataSource::from_pvc_spec(&request.spec)? {
-            PvcDataSource::CloneOrRestore(kind, name) => {
-                Some(Box::pin(ResolvedSource::resolve(client, kind, &name, target)).await?)
-            }
-            PvcDataSource::Empty | PvcDataSource::Populator(_) => None,
-        };
-        Ok(ProvisioningRequest { topology, attributes, source, ..request })
+        let source = ResolvedSource::resolve(client, kind, &name, target).await?;
+        self.protection.protect(&source, &pvc_id).await?;
+        Ok(Some(source))
     }
 
     /// Chooses the topology requirements for a CreateVolume call. Returns None if the driver has no

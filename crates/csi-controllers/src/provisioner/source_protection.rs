@@ -1,53 +1,39 @@
 //! Keeps a finalizer on each PVC or VolumeSnapshot while a clone or restore needs it as its source.
 //!
-//! Each CreateVolume request is saved and forgotten here, so that the finalizer and the saved
-//! requests ([`UnfinishedVolumes`]) change together. The finalizer is added before the call. It is
-//! removed when the last request for that source is forgotten.
+//! The finalizer is added at the first attempt to provision a PVC, even if that attempt fails before
+//! CreateVolume. It stays as long as a pending PVC names the source, or the outcome of a call is
+//! unknown. Otherwise, a source that is deleted between two attempts could never be copied.
 //!
-//! A finalizer stays behind if this process or external-provisioner stops during a request. A queue
-//! therefore cleans up each source PVC that is being deleted, and a periodic sweep cleans up the
-//! VolumeSnapshots.
+//! Each CreateVolume request is saved and forgotten here, so that the finalizer and the saved
+//! requests ([`UnfinishedVolumes`]) change together. [`cleanup`] removes the finalizers that outlive
+//! their requests.
 //!
 //! The source's lock is held from the check whether the source is needed until the write, so that a
 //! finalizer is never removed while another request of this process needs it.
 
+mod cleanup;
+mod source_users;
+
+use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Once};
-use std::time::Duration;
 
-use csi_identity::ControllerCapability::CreateDeleteSnapshot;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use kube::ResourceExt;
-use kube::api::{ListParams, ObjectMeta};
-use kube::runtime::watcher::Event;
-use tokio::time::sleep;
+use kube::api::ObjectMeta;
+use parking_lot::Mutex;
 
-use super::create_request::{ProvisioningRequest, is_pending};
-use super::data_source::{PvcDataSource, SourceKind, read_snapshot_content};
+use self::source_users::{SourceKey, SourceUsers};
+use super::create_request::ProvisioningRequest;
+use super::data_source::{ResolvedSource, SourceKind};
 use super::unfinished_volumes::UnfinishedVolumes;
 use crate::api::client::{PriorityGuard, PriorityMutex};
 use crate::api::error::ReconcileError;
 use crate::api::metadata::{change_finalizer, update_metadata};
 use crate::api::object_id::{ObjectId, ObjectKey};
-use crate::api::objects::Api;
-use crate::api::pagination;
 use crate::api::snapshot_types::VolumeSnapshot;
 use crate::api::well_known_names::{CLONE_FINALIZER, RESTORE_FINALIZER};
 use crate::runtime::context::ControllerContext;
-use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
-use crate::volumes::driver_info::DriverInfo;
-use crate::volumes::ownership::ObjectOwner;
-
-/// How often a cluster-wide provisioner lists all VolumeSnapshots, to remove its finalizer from
-/// each VolumeSnapshot that is no longer being restored.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// How often the provisioner of one node's local volumes lists all VolumeSnapshots, to remove its
-/// finalizer from each VolumeSnapshot that is no longer being restored.
-const SWEEP_INTERVAL_ON_NODE: Duration = Duration::from_secs(60 * 60);
-/// How often the provisioner checks whether a PVC that is being deleted is still needed as the
-/// source of a clone.
-const CLONE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Protects the sources of clones and restores: keeps a finalizer on each PVC or VolumeSnapshot
 /// while a new volume is created from it.
@@ -57,6 +43,9 @@ const CLONE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct SourceProtection {
     context: ControllerContext,
     unfinished: UnfinishedVolumes,
+    users: SourceUsers,
+    /// The sources that may have the finalizer, because this process has tried to add it.
+    protected: Mutex<HashMap<SourceKey, ObjectId>>,
     /// Whether this replica is the leader. Only the leader adds and removes finalizers on the
     /// sources of clones and restores, because only the leader knows about all running CreateVolume
     /// calls.
@@ -69,14 +58,12 @@ pub(super) struct SourceProtection {
     forbidden_warning: Once,
 }
 
-/// The result of searching a namespace for the PVCs that are to be cloned or restored from one PVC
-/// or VolumeSnapshot.
-struct SourceUsers {
-    /// The pending PVCs that name a given PVC or VolumeSnapshot as their data source.
-    pending_pvcs: Vec<ObjectId>,
-    /// Whether the PVC that is being cloned exists, and this process [is
-    /// responsible](cleans_up_finalizer_of) for removing that PVC's cloning-protection finalizer.
-    has_finalizer_cleanup: bool,
+/// A saved CreateVolume request that is about to be forgotten.
+#[derive(Clone, Copy)]
+struct EndingRequest<'a> {
+    pvc_id: &'a ObjectId,
+    /// Whether the PVC needs no further attempt, although Kubernetes may not have bound it yet.
+    is_pvc_done: bool,
 }
 
 /// Creates the leader's [`SourceProtection`], which keeps finalizers on the sources of clones and
@@ -88,97 +75,10 @@ pub(super) fn start(
 ) -> Arc<SourceProtection> {
     let is_leader = true;
     let protection = SourceProtection::new(context, unfinished, is_leader);
-    start_pvc_cleanup(&protection, watches);
-    start_snapshot_sweep(&protection, watches);
+    let listener = Arc::clone(&protection);
+    watches.pvc_listeners.push(Box::new(move |event| listener.users.update(event)));
+    cleanup::start(&protection, watches);
     protection
-}
-
-/// Starts the work queue that removes the cloning-protection finalizer from a PVC that is being
-/// deleted, once no clone needs that PVC.
-fn start_pvc_cleanup(protection: &Arc<SourceProtection>, watches: &mut SharedWatches) {
-    let queue = WorkQueue::start(&protection.context, watches, Arc::clone(protection));
-    let driver = Arc::clone(&protection.context.driver);
-    watches.pvc_listeners.push(Box::new(move |event| {
-        if let Event::Apply(pvc) | Event::InitApply(pvc) = event
-            && is_blocked_by_clone_finalizer(pvc, &driver)
-        {
-            queue.add(ObjectId::from_object(pvc));
-        }
-        // When a clone is bound or deleted, its source may no longer need the finalizer.
-        if let Event::Apply(clone) | Event::Delete(clone) = event
-            && (!is_pending(clone) || matches!(event, Event::Delete(_)))
-            && let Some(Ok(PvcDataSource::CloneOrRestore(SourceKind::Pvc, source_name))) =
-                clone.spec.as_ref().map(PvcDataSource::from_pvc_spec)
-        {
-            let source_key = ObjectKey { name: source_name, ..ObjectKey::from_object(clone) };
-            queue.wake(&ObjectId { key: source_key, uid: None });
-        }
-    }));
-}
-
-/// Starts the task that periodically removes the provisioner's finalizer from each VolumeSnapshot
-/// that is no longer being restored.
-fn start_snapshot_sweep(protection: &Arc<SourceProtection>, watches: &mut SharedWatches) {
-    let ControllerContext { driver, config, .. } = &protection.context;
-    let default_interval =
-        if driver.local_node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
-    let interval = config.snapshot_orphan_sweep_interval.unwrap_or(default_interval);
-    if !driver.has_capability(CreateDeleteSnapshot) || interval.is_zero() {
-        return;
-    }
-    let protection = Arc::clone(protection);
-    watches.spawn(async move {
-        loop {
-            match protection.sweep_snapshots().await {
-                Ok(()) => {}
-                // The cluster does not have the snapshot CRDs.
-                Err(ReconcileError::ObjectDeleted | ReconcileError::MissingApi(_)) => {}
-                Err(error @ ReconcileError::Forbidden(_)) => protection.warn_once(&error),
-                Err(error) => tracing::warn!("cannot look for unused finalizers: {error}"),
-            }
-            sleep(interval).await;
-        }
-    });
-}
-
-/// Returns whether a PVC is being deleted and still has the cloning-protection finalizer, which
-/// this process is responsible for removing.
-fn is_blocked_by_clone_finalizer(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
-    pvc.metadata.deletion_timestamp.is_some()
-        && pvc.finalizers().iter().any(|name| name == CLONE_FINALIZER)
-        && cleans_up_finalizer_of(pvc, driver)
-}
-
-/// Returns whether this process is responsible for removing the cloning-protection finalizer from a
-/// PVC when that PVC is deleted. Returns false for a PVC of another driver or another node.
-fn cleans_up_finalizer_of(pvc: &PersistentVolumeClaim, driver: &DriverInfo) -> bool {
-    matches!(
-        driver.owner_of_pvc(pvc),
-        None | Some(ObjectOwner::ThisProcess | ObjectOwner::UnspecifiedNode)
-    )
-}
-
-impl Reconciler for SourceProtection {
-    const QUEUE_NAME: &str = "cloning_protection";
-
-    async fn reconcile(
-        &self,
-        id: &ObjectId,
-        attempts: &mut RetryState,
-    ) -> Result<(), ReconcileError> {
-        if self.release_if_unused(SourceKind::Pvc, id).await? {
-            return Ok(());
-        }
-        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
-        let message = "Waiting until its clones are created";
-        self.context.events.emit_normal(pvc_ref, "CloningProtection", message);
-        Err(attempts.requeue_after(CLONE_POLL_INTERVAL))
-    }
-
-    async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
-        let pvc_ref = id.object_reference::<PersistentVolumeClaim>(&());
-        self.context.events.emit_warning(pvc_ref, "CloningProtectionFailed", error);
-    }
 }
 
 impl SourceProtection {
@@ -193,10 +93,31 @@ impl SourceProtection {
         Arc::new(Self {
             context: ControllerContext { worker_count, ..context.clone() },
             unfinished: unfinished.clone(),
+            users: SourceUsers::default(),
+            protected: Mutex::default(),
             is_leader,
             source_locks: Default::default(),
             forbidden_warning: Once::new(),
         })
+    }
+
+    /// Adds the finalizer to the source of a pending PVC.
+    pub(super) async fn protect(
+        &self,
+        source: &ResolvedSource,
+        pvc_id: &ObjectId,
+    ) -> Result<(), ReconcileError> {
+        if !source.is_managed_here {
+            return Ok(());
+        }
+        let source_guard = self.lock_source(&source.key).await;
+        self.write_finalizer_if_permitted(source.kind, &source.id(), true).await?;
+        drop(source_guard);
+        // If the watch has already reported the PVC's deletion, no further event will follow.
+        if !self.users.contains(pvc_id) {
+            self.release_if_unused(source.kind, &source.id()).await?;
+        }
+        Ok(())
     }
 
     /// Saves a CreateVolume request until its outcome is known. For a clone or restore, also adds a
@@ -277,18 +198,8 @@ impl SourceProtection {
         let _source_guard;
         if let Some(source) = request.source.as_ref().filter(|source| source.is_managed_here) {
             _source_guard = self.lock_source(&source.key).await;
-            let ending_pvc = request.pvc_id();
-            let mut is_needed = self
-                .unfinished
-                .any_source(|pvc_id, other_source| other_source == source && *pvc_id != ending_pvc);
-            if !is_needed && source.kind == SourceKind::Pvc {
-                // A clone that waits for its next attempt also needs the source.
-                let users = self.list_source_users(SourceKind::Pvc, &source.key).await?;
-                let has_waiting_clone =
-                    users.pending_pvcs.iter().any(|pvc_id| !is_pvc_done || *pvc_id != ending_pvc);
-                is_needed = users.has_finalizer_cleanup && has_waiting_clone;
-            }
-            if !is_needed {
+            let ending = EndingRequest { pvc_id: &request.pvc_id(), is_pvc_done };
+            if !self.is_needed(source.kind, &source.key, Some(ending)).await? {
                 self.write_finalizer_if_permitted(source.kind, &source.id(), false).await?;
             }
         }
@@ -298,87 +209,40 @@ impl SourceProtection {
         Ok(())
     }
 
-    /// Removes the provisioner's finalizer from each VolumeSnapshot from which no PVC is being
-    /// restored.
-    async fn sweep_snapshots(&self) -> Result<(), ReconcileError> {
-        let ControllerContext { client, driver, events, .. } = &self.context;
-        let mut protected_snapshots = Vec::new();
-        let snapshot_api = Api::<VolumeSnapshot>::all(client.clone());
-        pagination::for_each_object(&snapshot_api, ListParams::default(), |snapshot| {
-            if snapshot.finalizers().iter().any(|name| name == RESTORE_FINALIZER) {
-                protected_snapshots.push(snapshot);
-            }
-        })
-        .await?;
-        for snapshot in protected_snapshots {
-            let id = ObjectId::from_object(&snapshot);
-            // The VolumeSnapshotContent is deleted before its VolumeSnapshot. Without the content,
-            // nothing is left to protect, so any provisioner may remove the finalizer.
-            let may_release =
-                read_snapshot_content(client, &snapshot).await?.is_none_or(|content| {
-                    let owner = driver.owner_of_snapshot_content(&content.spec.driver, &content);
-                    owner == ObjectOwner::ThisProcess
-                });
-            if !may_release {
-                continue;
-            }
-            if let Err(error) = self.release_if_unused(SourceKind::Snapshot, &id).await {
-                let snapshot_ref = id.object_reference::<VolumeSnapshot>(&());
-                events.emit_warning(snapshot_ref, "SourceProtectionFailed", &error);
-            }
-        }
-        Ok(())
-    }
-
     /// Removes the provisioner's finalizer from a PVC or VolumeSnapshot, unless a clone or restore
     /// still needs that object as its source. Returns false if the object is still needed.
-    ///
-    /// The source is needed by each pending PVC that names it, and by each CreateVolume call whose
-    /// outcome is unknown, even if the PVC of that call was deleted.
     async fn release_if_unused(
         &self,
         kind: SourceKind,
         source_id: &ObjectId,
     ) -> Result<bool, ReconcileError> {
         let _source_guard = self.lock_source(&source_id.key).await;
-        let has_unfinished_request = self.unfinished.any_source(|_, source| {
-            source.is_managed_here && source.kind == kind && source.key == source_id.key
-        });
-        if has_unfinished_request {
-            return Ok(false);
-        }
-        let users = self.list_source_users(kind, &source_id.key).await?;
-        if !users.pending_pvcs.is_empty() {
+        if self.is_needed(kind, &source_id.key, None).await? {
             return Ok(false);
         }
         self.write_finalizer(kind, source_id, false).await?;
         Ok(true)
     }
 
-    /// Finds the pending PVCs that name a given PVC or VolumeSnapshot as their data source, by
-    /// listing all PVCs in its namespace.
-    async fn list_source_users(
+    /// Returns whether a clone or restore needs a PVC or VolumeSnapshot, apart from `ending`.
+    ///
+    /// The source is needed by each pending PVC that names it, and by each CreateVolume call whose
+    /// outcome is unknown, even if the PVC of that call was deleted.
+    async fn is_needed(
         &self,
         kind: SourceKind,
-        source: &ObjectKey,
-    ) -> Result<SourceUsers, ReconcileError> {
-        let ControllerContext { client, driver, .. } = &self.context;
-        let pvc_api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &source.namespace);
-        let wanted_source = PvcDataSource::CloneOrRestore(kind, source.name.clone());
-        let mut users = SourceUsers { pending_pvcs: Vec::new(), has_finalizer_cleanup: false };
-        pagination::for_each_object(&pvc_api, ListParams::default(), |pvc| {
-            if pvc.name_any() == source.name && cleans_up_finalizer_of(&pvc, driver) {
-                users.has_finalizer_cleanup = true;
-            }
-            if is_pending(&pvc)
-                && let Some(spec) = &pvc.spec
-                && PvcDataSource::from_pvc_spec(spec).is_ok_and(|source| source == wanted_source)
-            {
-                users.pending_pvcs.push(ObjectId::from_object(&pvc));
-            }
-        })
-        .await?;
-        Ok(users)
+        key: &ObjectKey,
+        ending: Option<EndingRequest<'_>>,
+    ) -> Result<bool, ReconcileError> {
+        let has_unfinished_request = self.unfinished.any_source(|pvc_id, source| {
+            let is_ending = ending.is_some_and(|ending| ending.pvc_id == pvc_id);
+            !is_ending && source.is_managed_here && source.kind == kind && source.key == *key
+        });
+        if has_unfinished_request {
+            return Ok(true);
+        }
+        let done_pvc = ending.filter(|ending| ending.is_pvc_done).map(|ending| ending.pvc_id);
+        self.users.any(&self.context.client, &(kind, key.clone()), done_pvc).await
     }
 
     /// Adds or removes the finalizer of a source like [`write_finalizer`](Self::write_finalizer),
@@ -417,6 +281,10 @@ impl SourceProtection {
             SourceKind::Pvc => CLONE_FINALIZER,
             SourceKind::Snapshot => RESTORE_FINALIZER,
         };
+        let source = (kind, source_id.key.clone());
+        if is_needed {
+            self.protected.lock().insert(source.clone(), source_id.clone());
+        }
         let change = |metadata: &mut ObjectMeta| change_finalizer(metadata, finalizer, is_needed);
         match kind {
             SourceKind::Pvc => {
@@ -425,6 +293,10 @@ impl SourceProtection {
             SourceKind::Snapshot => {
                 update_metadata::<VolumeSnapshot>(client, source_id, change).await?;
             }
+        }
+        let mut protected = self.protected.lock();
+        if !is_needed && protected.get(&source) == Some(source_id) {
+            protected.remove(&source);
         }
         Ok(())
     }
