@@ -21,6 +21,8 @@ pub(crate) const DRIVER_NAME: &str = "disk.acme.io";
 /// A special driver name. A fake driver that is started with this name does not declare the
 /// capability LIST_SNAPSHOTS.
 pub(crate) const DRIVER_WITHOUT_LIST_SNAPSHOTS: &str = "simple.acme.io";
+/// The name of a fake driver that does not declare the capability CREATE_DELETE_VOLUME.
+pub(crate) const DRIVER_WITHOUT_PROVISIONING: &str = "static.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
 /// A handle to a running CSI driver that keeps its volumes and snapshots in memory.
@@ -99,6 +101,10 @@ impl FakeDriver {
         if name == DRIVER_WITHOUT_LIST_SNAPSHOTS {
             capabilities.retain(|capability| *capability != ControllerCapability::ListSnapshots);
         }
+        if name == DRIVER_WITHOUT_PROVISIONING {
+            capabilities
+                .retain(|capability| *capability != ControllerCapability::CreateDeleteVolume);
+        }
         let plugin = plugin.controller_with(capabilities, driver.clone());
         let plugin = plugin.node_with([NodeCapability::ExpandVolume], driver.clone());
         let plugin = plugin.node_id("node-1").unwrap().topology(TOPOLOGY_KEY, "node-1").unwrap();
@@ -112,8 +118,9 @@ impl FakeDriver {
     /// Queues errors for the fake driver. Each of its next calls takes one error from the queue and
     /// returns it.
     ///
-    /// Two calls take only errors with a special message, and otherwise succeed: DeleteVolume takes
-    /// `cannot delete`, and ControllerUnpublishVolume takes `cannot detach`.
+    /// Three calls take only errors with a special message, and otherwise succeed: DeleteVolume takes
+    /// `cannot delete`, ControllerUnpublishVolume takes `cannot detach`, and GetCapacity takes
+    /// `cannot measure`.
     pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
     }
@@ -397,6 +404,11 @@ impl Controller for FakeDriver {
         request: Request<GetCapacityRequest>,
     ) -> Result<Response<GetCapacityResponse>, Status> {
         self.lock().calls.push("GetCapacity");
+        if let Some(error) =
+            self.lock().errors.pop_front_if(|error| error.message() == "cannot measure")
+        {
+            return Err(error);
+        }
         if let Some(reason) = request.get_ref().parameters.get("refusal") {
             let mut response = Response::new(GetCapacityResponse::default());
             let reason = tonic::metadata::MetadataValue::from_bytes(reason.as_bytes());

@@ -470,3 +470,31 @@ async fn if_the_storage_class_is_replaced_after_a_lost_create_volume_response_th
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
     assert!(cluster.api.list("persistentvolumes")[0]["spec"]["mountOptions"].is_null());
 }
+
+#[tokio::test]
+async fn a_driver_without_create_delete_volume_gets_neither_call() {
+    let mut cluster = TestCluster::start().await;
+    let name = crate::fake_driver::DRIVER_WITHOUT_PROVISIONING;
+    let socket = cluster.directory.path().join("static.sock");
+    (cluster.driver, cluster.stop_driver) = crate::FakeDriver::start_with_name(name, &socket, &[]);
+    cluster.plugin_options.endpoint = csi_identity::Endpoint::from_path(&socket).unwrap();
+    cluster.api.patch("storageclasses", "disk", &json!({"provisioner": name}));
+    cluster.create_pvc("new", &[]);
+    let annotations = json!({"volume.kubernetes.io/storage-provisioner": name});
+    cluster.api.patch(
+        "persistentvolumeclaims",
+        "new",
+        &json!({"metadata": {"annotations": annotations}}),
+    );
+    crate::expansion::put_bound_pvc_and_pv(&cluster, "old", "1Gi");
+    let spec = json!({"csi": {"driver": name}, "persistentVolumeReclaimPolicy": "Delete"});
+    cluster.api.patch("persistentvolumes", "old", &json!({"spec": spec}));
+    cluster.delete_pvc("old");
+    cluster.run_controllers();
+    for (reason, method) in
+        [("ProvisioningFailed", "CreateVolume"), ("VolumeFailedDelete", "DeleteVolume")]
+    {
+        cluster.wait_for_event(reason, "does not have CREATE_DELETE_VOLUME").await;
+        assert_eq!(cluster.driver.call_count(method), 0);
+    }
+}

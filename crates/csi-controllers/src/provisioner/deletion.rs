@@ -23,6 +23,7 @@ use kube::api::{DeleteParams, Patch, Preconditions};
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt};
 use serde_json::json;
+use tokio::time::sleep;
 use tonic::Code;
 
 use super::pv_references::{self, PvReferenceIndex};
@@ -166,7 +167,10 @@ impl Reconciler for DeletionReconciler {
         let pv_api = Api::<PersistentVolume>::all(client.clone());
         let pv_name = &id.key.name;
         if self.references.is_listing() {
-            return Err(attempts.requeue_after(LIST_POLL_INTERVAL));
+            // The worker stays occupied. Otherwise each queued PV would get an attempt and a retry
+            // state, which fragment the heap by about 1 kB for each PV.
+            sleep(LIST_POLL_INTERVAL).await;
+            return Err(attempts.requeue_after(Duration::ZERO));
         }
         // The PV is read again, because the watch may be late and a deletion cannot be undone.
         let pv = pv_api.get(pv_name).await?;
@@ -229,6 +233,7 @@ impl DeletionReconciler {
             events,
             ..
         } = &self.context;
+        driver.check_creates_and_deletes()?;
         driver_watch.check_ready()?;
         let started_at = Instant::now();
         let csi = csi_conversion::csi_source(pv)?;

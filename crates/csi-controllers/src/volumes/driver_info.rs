@@ -52,6 +52,14 @@ impl DriverInfo {
         self.capabilities.contains(&capability)
     }
 
+    /// Fails unless the driver supports CreateVolume and DeleteVolume.
+    pub(crate) fn check_creates_and_deletes(&self) -> Result<(), &'static str> {
+        if self.has_capability(ControllerCapability::CreateDeleteVolume) {
+            return Ok(());
+        }
+        Err("the driver cannot create or delete volumes: it does not have CREATE_DELETE_VOLUME")
+    }
+
     /// Returns the node whose volumes this process manages, or None if it manages the whole
     /// cluster.
     pub(crate) fn local_node(&self) -> Option<&LocalNode> {

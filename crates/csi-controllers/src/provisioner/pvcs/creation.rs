@@ -46,6 +46,7 @@ impl PvcReconciler {
         let ControllerContext {
             client, driver_client, driver, config, events, driver_watch, ..
         } = &self.context;
+        driver.check_creates_and_deletes()?;
         driver_watch.check_ready()?;
         let mut csi_request = request.to_create_volume_request(driver, config)?;
         csi_request.secrets = secrets::read_secret(client, request.secrets.provisioner.as_ref())
