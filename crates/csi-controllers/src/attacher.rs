@@ -93,6 +93,9 @@ enum AttachmentStep {
     /// This is needed if the VolumeAttachment has an attach error, but ListVolumes shows that the
     /// volume is attached.
     RefreshPublishContext,
+    /// Remove the attach error of an attached volume whose driver does not list its attachments.
+    /// Such an error remains if the response to our last write was lost.
+    ClearError,
     Detach,
 }
 
@@ -115,6 +118,9 @@ fn next_step(
     }
     if !is_attached(attachment) {
         return AttachmentStep::Attach;
+    }
+    if has_error(attachment) && !list_volumes_check::is_supported_by(driver) {
+        return AttachmentStep::ClearError;
     }
     match mismatch {
         Some(AttachmentMismatch::Lost) => AttachmentStep::Attach,
@@ -184,6 +190,10 @@ impl Reconciler for AttachmentReconciler {
                 attempts.begin_step("attach", &attachment.metadata.uid)?;
                 Box::pin(self.refresh_publish_context(&attachment)).await?
             }
+            AttachmentStep::ClearError => {
+                attempts.begin_step("attach", &attachment.metadata.uid)?;
+                Box::pin(self.clear_attach_error(&attachment)).await?
+            }
             AttachmentStep::Detach => {
                 attempts.begin_step("detach", &attachment.metadata.uid)?;
                 self.detach(attachment).await?
@@ -244,11 +254,17 @@ impl AttachmentReconciler {
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         match self.attach(attachment).await {
             Err(ReconcileError::Driver(code, _)) if !UNKNOWN_OUTCOME_CODES.contains(&code) => {
-                let id = ObjectId::from_object(attachment);
-                self.patch_status(&id, json!({"attachError": null})).await
+                self.clear_attach_error(attachment).await
             }
             result => result,
         }
+    }
+
+    async fn clear_attach_error(
+        &self,
+        attachment: &VolumeAttachment,
+    ) -> Result<Box<VolumeAttachment>, ReconcileError> {
+        self.patch_status(&ObjectId::from_object(attachment), json!({"attachError": null})).await
     }
 
     /// Attaches the volume of a VolumeAttachment, and returns the object with its new status.

@@ -5,10 +5,13 @@ use std::iter::repeat_n;
 use std::time::Duration;
 
 use csi_controllers::Controller;
+use csi_identity::ControllerCapability::PublishUnpublishVolume;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::fake_api_server::InjectedFault;
+use crate::fake_driver::DRIVER_NAME;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
@@ -199,4 +202,55 @@ async fn under_an_api_rate_limit_a_new_pvc_is_provisioned_before_the_retries_of_
     eventually("the PVC is bound", || cluster.is_bound("healthy")).await;
     let pv_count = cluster.api.list("persistentvolumes").len();
     assert!(pv_count < 50, "{pv_count} PVCs came first");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_failed_get_capacity_call_is_retried_and_its_backoff_grows() {
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.options.cluster.as_mut().unwrap().enable_capacity = true;
+    cluster.set_flags("--capacity-poll-interval=1h");
+    cluster.run_controllers();
+    let capacities = || cluster.api.list("csistoragecapacities");
+    eventually("both zones have a capacity", || capacities().len() == 2).await;
+    sleep(Duration::from_secs(2)).await;
+
+    let earlier_calls = cluster.driver.call_count("GetCapacity");
+    let start = Instant::now();
+    cluster.driver.fail_next_calls(repeat_n(Status::unavailable("cannot measure"), 3));
+    let deleted = capacities().remove(0);
+    cluster.api.delete("csistoragecapacities", deleted["metadata"]["name"].as_str().unwrap());
+    eventually("the capacity is back", || capacities().len() == 2).await;
+    assert_eq!(cluster.driver.call_count("GetCapacity"), earlier_calls + 4);
+    assert!(start.elapsed() >= Duration::from_secs(1 + 2 + 4));
+}
+
+#[tokio::test]
+async fn an_attach_error_about_a_secret_goes_away_once_the_secret_and_the_attachment_are_back() {
+    let cluster = start_attacher([]).await;
+    wait_for_attachment_status(&cluster, "attached").await;
+    let secret = cluster.api.get("secrets", "attach").unwrap();
+    cluster.api.delete("secrets", "attach");
+    cluster.driver.detach_without_call("data");
+    wait_for_attachment_status(&cluster, "attachError").await;
+    cluster.api.put("secrets", secret);
+    cluster.driver.attach_without_call("data", "id of node-1");
+    eventually("the error is gone", || attachment(&cluster)["status"]["attachError"].is_null())
+        .await;
+}
+
+#[tokio::test]
+async fn an_attached_volume_loses_its_attach_error_if_the_driver_has_no_list_volumes() {
+    let mut cluster = TestCluster::start_with_capabilities(&[PublishUnpublishVolume]).await;
+    cluster.options.controllers = vec![Controller::Attacher];
+    cluster.manage_all_nodes();
+    let spec = json!({"attacher": DRIVER_NAME, "nodeName": "node-1", "source": {}});
+    let status = json!({"attached": true, "attachError": {"message": "the response was lost"}});
+    cluster.api.put(
+        "volumeattachments",
+        json!({"metadata": {"name": "a"}, "spec": spec, "status": status}),
+    );
+    cluster.run_controllers();
+    eventually("the error is gone", || attachment(&cluster)["status"] == json!({"attached": true}))
+        .await;
+    assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 0);
 }

@@ -10,6 +10,7 @@ use k8s_openapi::{ClusterResourceScope, Metadata, NamespaceResourceScope};
 use kube::Resource;
 use kube::api::ApiResource;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 pub(crate) const SNAPSHOT_API_GROUP: &str = "snapshot.storage.k8s.io";
@@ -89,6 +90,7 @@ pub(crate) struct SnapshotContentStatus {
     pub(crate) creation_time: Value,
     pub(crate) ready_to_use: Option<bool>,
     pub(crate) restore_size: Option<i64>,
+    pub(crate) error: Option<IgnoredAny>,
 }
 
 /// The status of one snapshot in a group snapshot.

@@ -52,7 +52,12 @@ impl AttachmentReconciler {
         if attachment.finalizers().is_empty() {
             return Ok(attachment);
         }
-        let status = json!({"attached": false, "attachmentMetadata": null, "detachError": null});
+        let status = json!({
+            "attached": false,
+            "attachmentMetadata": null,
+            "attachError": null,
+            "detachError": null,
+        });
         self.patch_status(&ObjectId::from_object(&*attachment), status).await
     }
 

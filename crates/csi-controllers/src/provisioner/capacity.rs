@@ -3,8 +3,10 @@
 //! One task keeps one CSIStorageCapacity object for each pair of a StorageClass and a segment.
 //! Watches and other controllers report a [`CapacityChange`], and the task then calls GetCapacity
 //! for the affected pairs. The task also refreshes all pairs at the poll interval, and when the
-//! driver's health changes. After an error, it reads the objects from the API server again.
+//! driver's health changes. A failed call is retried with a backoff. After an error of the API
+//! server, the task reads the objects again.
 
+mod failed_calls;
 mod owner;
 mod published_objects;
 
@@ -22,6 +24,7 @@ use kube::runtime::watcher::Event;
 use kube::{Client, Resource, ResourceExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::failed_calls::FailedCalls;
 use self::published_objects::{CapacityKey, PublishedCapacities};
 use super::storage_classes::{StorageClassCache, has_immediate_binding};
 use crate::api::error::ReconcileError;
@@ -180,16 +183,20 @@ impl CapacityPublisher {
         let mut state = None;
         let mut next_poll = Instant::now();
         let mut has_api = true;
+        let mut failed_calls = FailedCalls::default();
         loop {
+            // After an error of the API server, the calls wait for the backoff of that error.
+            let next_retry = if state.is_some() { failed_calls.next_retry() } else { None };
             let changes = tokio::select! {
                 biased;
                 () = sleep_until(next_poll) => vec![CapacityChange::Everything],
                 changes = capacity_changes.wait_and_take() => changes,
                 () = driver_watch.wait_for_health_change() => vec![CapacityChange::Everything],
+                () = sleep_until(next_retry.unwrap_or(next_poll)) => Vec::new(),
             };
             let is_full_refresh = changes.contains(&CapacityChange::Everything);
             let reusable_state = state.take().filter(|state| self.can_reuse(state, &changes));
-            let result = self.refresh(reusable_state, &changes).await;
+            let result = self.refresh(reusable_state, &changes, &mut failed_calls).await;
             if is_full_refresh {
                 next_poll = Instant::now() + config.capacity_poll_interval;
             }
@@ -242,7 +249,7 @@ impl CapacityPublisher {
     }
 
     /// Deletes obsolete CSIStorageCapacity objects, creates missing ones, and updates the objects
-    /// that `changes` affects.
+    /// that `changes` affects or whose retry in `failed_calls` is due.
     ///
     /// `state` holds the objects and topology segments from the previous call. If it is None, they
     /// are read from the API server. Returns the `state` for the next call.
@@ -250,6 +257,7 @@ impl CapacityPublisher {
         &'a self,
         state: Option<CapacityState<'a>>,
         changes: &[CapacityChange],
+        failed_calls: &mut FailedCalls,
     ) -> Result<CapacityState<'a>, ReconcileError> {
         let ControllerContext { driver, config, metrics, .. } = &self.context;
         let CapacityState { mut published, segments } = match state {
@@ -274,8 +282,13 @@ impl CapacityPublisher {
         metrics.desired_capacity_objects.set(i64::try_from(desired.len()).unwrap_or_default());
         let mut result = published.delete_unwanted(|key| desired.contains_key(key)).await;
 
+        failed_calls.retain(|key| desired.contains_key(key));
+        // Each update has only one batch of retries, because calls that hang delay all other pairs.
+        let retries = failed_calls.due_retries(config.capacity_threads.get());
         desired.retain(|key, (class, segment)| {
-            !published.contains(key)
+            let is_new = !published.contains(key) && !failed_calls.contains(key);
+            is_new
+                || retries.contains(key)
                 || changes.iter().any(|change| change_affects(change, class, segment))
         });
         let outdated: Vec<_> = desired.into_iter().collect();
@@ -284,6 +297,11 @@ impl CapacityPublisher {
                 batch.iter().map(|(_, (class, segment))| self.query_capacity(class, segment));
             let responses = join_all(queries).await;
             for ((key, _), response) in batch.iter().zip(responses) {
+                let Ok(response) = response else {
+                    failed_calls.add(key, config);
+                    continue;
+                };
+                failed_calls.remove(key);
                 let Some(response) = response else { continue };
                 // One object that cannot be written must not block the others, so the first error
                 // is returned only at the end.
@@ -318,29 +336,30 @@ impl CapacityPublisher {
 
     /// Calls GetCapacity for one StorageClass in one topology segment.
     ///
-    /// Returns None if the capacity is unknown. The CSIStorageCapacity object then stays unchanged.
+    /// Returns None if the CSIStorageCapacity object has to stay unchanged until the driver is
+    /// ready. An error is reported to the user before it is returned.
     async fn query_capacity(
         &self,
         class: &StorageClass,
         segment: &Topology,
-    ) -> Option<GetCapacityResponse> {
+    ) -> Result<Option<GetCapacityResponse>, ReconcileError> {
         let ControllerContext { driver_client, driver, driver_watch, events, .. } = &self.context;
         if driver_watch.check_ready().is_err() {
             // A node whose driver is not ready publishes no capacity, so the scheduler avoids it.
             let no_capacity =
                 GetCapacityResponse { maximum_volume_size: Some(0), ..Default::default() };
-            return driver.local_node().is_some().then_some(no_capacity);
+            return Ok(driver.local_node().is_some().then_some(no_capacity));
         }
         // As in external-provisioner, the driver also gets the parameters that start with
         // `csi.storage.k8s.io/`.
         let parameters = class.parameters.clone().into_iter().flatten().collect();
         let topology = driver.has_topology().then_some(segment);
         match driver_client.get_capacity(parameters, topology).await {
-            Ok(report) => Some(report.response),
+            Ok(report) => Ok(Some(report.response)),
             Err(error) => {
                 tracing::warn!(class = class.name_any(), "cannot get the free capacity: {error}");
                 events.emit_warning(class.object_ref(&()), "GetCapacityFailed", &error);
-                None
+                Err(error)
             }
         }
     }

@@ -289,6 +289,9 @@ impl SnapshotReconciler {
             && !self.context.driver.has_capability(ControllerCapability::ListSnapshots)
             && self.unready_groups.must_wait_for_group(&self.context, content).await?
         {
+            if content.status.as_ref().is_some_and(|status| status.error.is_some()) {
+                self.patch_status(&ObjectId::from_object(content), json!({"error": null})).await?;
+            }
             return Err(ReconcileError::Pending("its group is not ready yet"));
         }
         if !response.snapshot.group_snapshot_id.is_empty() && !content.is_group_member() {

@@ -239,10 +239,7 @@ impl SnapshotContent {
     pub(super) fn status_patch_for(&self, response: &SnapshotResponse) -> Value {
         let old_status = self.status.clone().unwrap_or_default();
         let snapshot = &response.snapshot;
-        let mut status = json!({"readyToUse": snapshot.ready_to_use});
-        if snapshot.ready_to_use {
-            status["error"] = Value::Null;
-        }
+        let mut status = json!({"readyToUse": snapshot.ready_to_use, "error": null});
         if self.saved_handle().is_none() {
             status[self.kind_names().handle_field] = json!(snapshot.snapshot_id);
         }
@@ -571,7 +568,8 @@ mod tests {
                 ..Snapshot::default()
             })
         };
-        let mut expected = json!({"snapshotHandle": "s2", "readyToUse": false, "restoreSize": 50});
+        let mut expected =
+            json!({"snapshotHandle": "s2", "readyToUse": false, "restoreSize": 50, "error": null});
         assert_eq!(example_content(|_| {}).status_patch_for(&response(0, false)), expected);
         expected["creationTime"] = json!(3_000_000_000_u64);
         assert_eq!(example_content(|_| {}).status_patch_for(&response(3, false)), expected);
