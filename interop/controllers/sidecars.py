@@ -6,6 +6,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from controllers.control_plane import KUBECONFIG, OURS
@@ -32,11 +33,14 @@ class Container:
         with self._lock:
             self._process.send_signal(number)
 
-    def stop(self) -> None:
-        """Kills the container for good."""
+    def stop(self, number: signal.Signals = signal.SIGKILL) -> None:
+        """Ends the container for good. As in a pod, the process is killed if it ignores the signal for 30 s."""
         with self._lock:
             self._is_stopped = True
-            self._process.kill()
+            self._process.send_signal(number)
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(30)
+        self._process.kill()
         self._process.wait()
 
     def _start(self) -> Process:

@@ -23,6 +23,8 @@ class Backend(Storage):
         self.traits = traits
         # The IDs of the members of each group
         self.groups: dict[str, list[str]] = {}
+        # The free bytes for each value of the StorageClass parameter `pool`, where the test has set them
+        self.pool_capacities: dict[str, int] = {}
         self._looks: Counter[str] = Counter()
 
     def import_volume(self, id: str, size: int) -> None:
@@ -74,6 +76,7 @@ class Backend(Storage):
                 case "GetCapacity":
                     segments = sorted(request.get("accessible_topology", {}).get("segments", {}).items())
                     free = zlib.crc32(str(segments).encode()) % 4 * (10**11 + 512)
+                    free = self.pool_capacities.get(request.get("parameters", {}).get("pool"), free)
                     largest = {"value": GIB} if traits.reports_maximum_size else None
                     return {"available_capacity": free, "maximum_volume_size": largest}
                 case "CreateSnapshot":

@@ -102,6 +102,8 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
     if traits.can("GET_CAPACITY") and random.random() < 0.8:
         provisioner += ["--enable-capacity", "--capacity-ownerref-level=-1", *some("--capacity-for-immediate-binding")]
         provisioner += ["--kube-api-capacity-qps=200", "--kube-api-capacity-burst=200"]
+        # A poll would hide a missing retry.
+        provisioner.append("--capacity-poll-interval=1h")
     flags = {
         "provisioner": provisioner,
         "attacher": ["--reconcile-sync=2s", *some("--default-fstype=ext3", "--max-entries=500")],
@@ -115,4 +117,7 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
         # While its cache is late, csi-snapshotter can forget a snapshot until the next resync.
         flags["snapshotter"].append("--resync-period=5s")
         flags["snapshotter"].append(f"--feature-gates=CSIVolumeGroupSnapshot={str(traits.has_groups).lower()}")
+    if random.random() < 0.5:
+        for role_flags in flags.values():
+            role_flags.append("--leader-election")
     return flags

@@ -30,6 +30,8 @@ class Difference:
     ours: Any
     # The whole request or object, from upstream if that side has it
     whole: Json = field(compare=False)
+    # The description of the incident to which the object belongs, if any
+    incident: str = ""
 
     def __str__(self) -> str:
         place = " ".join(filter(None, [self.kind, self.name])) + (f": {'.'.join(self.path)}" if self.path else "")
@@ -37,6 +39,7 @@ class Difference:
             "(none)" if it is None else json.dumps(it, ensure_ascii=False, sort_keys=True)
             for it in (self.upstream, self.ours)
         )
+        place += f" ({self.incident})" if self.incident else ""
         return f"{place}\n    upstream: {upstream}\n    ours:     {ours}"
 
 

@@ -13,7 +13,7 @@ KINDS.update(
     VolumeGroupSnapshotContent=(GROUP_SNAPSHOTS, "volumegroupsnapshotcontents", False),
 )
 # The kinds that the sidecars write, and those whose status follows from what they write
-COMPARED = ["PersistentVolumeClaim", "PersistentVolume", "VolumeAttachment", "CSIStorageCapacity"]
+COMPARED = ["PersistentVolumeClaim", "PersistentVolume", "VolumeAttachment", "CSIStorageCapacity", "Lease"]
 COMPARED += ["VolumeSnapshot", "VolumeSnapshotContent", "VolumeGroupSnapshot", "VolumeGroupSnapshotContent"]
 # Their events say nothing about the sidecars.
 OTHER_REPORTERS = ["persistentvolume-controller", "volume_expand", "snapshot-controller"]

@@ -47,7 +47,53 @@ def is_saved_volume_handle(it: Difference, _: Traits) -> bool:
     return is_annotation and it.path[-1].endswith("/volume-handle") and f"<{it.ours} on " in it.name
 
 
+def is_process_of_lease(difference: Difference, _: Traits) -> bool:
+    return (difference.kind, difference.path) == ("Lease", ("metadata", "annotations", "csi-identity/renewed-by"))
+
+
+def is_restart_counted_as_transition(difference: Difference, _: Traits) -> bool:
+    is_counter = (difference.kind, difference.path) == ("Lease", ("spec", "leaseTransitions"))
+    return is_counter and (difference.upstream, difference.ours) == (0, 1)
+
+
+def is_event_about_new_leader(difference: Difference, _: Traits) -> bool:
+    return (difference.kind, difference.path[1:], difference.ours) == ("Event", ("Normal LeaderElection",), None)
+
+
+def is_restore_finalizer(difference: Difference, _: Traits) -> bool:
+    finalizer = "provisioner.storage.kubernetes.io/volumesnapshot-as-source-protection"
+    if (difference.kind, difference.path) != ("VolumeSnapshot", ("metadata", "finalizers")):
+        return False
+    return [name for name in difference.upstream or [] if name != finalizer] == difference.ours
+
+
+def is_error_of_cancelled_modification(difference: Difference, _: Traits) -> bool:
+    if (difference.kind, difference.path) != ("PersistentVolumeClaim", ("status", "conditions")):
+        return False
+    others = [condition for condition in difference.upstream or [] if condition["type"] != "ModifyVolumeError"]
+    return "volumeAttributesClassName" not in difference.whole["spec"] and others == (difference.ours or [])
+
+
+def is_error_of_attached_volume(difference: Difference, _: Traits) -> bool:
+    is_error = (difference.kind, difference.path[:2]) == ("VolumeAttachment", ("status", "attachError"))
+    return is_error and difference.ours is None and difference.whole["status"]["attached"]
+
+
+def is_request_withdrawn_before_first_call(difference: Difference, _: Traits) -> bool:
+    return difference.incident.startswith(("Expand, request_less, no Secret", "Modify, name_no_class, no Secret"))
+
+
 RULES = [
+    Rule("You lower the size or remove the class while the Secret is missing", is_request_withdrawn_before_first_call),
+    Rule("An attach succeeds right after a failure", is_error_of_attached_volume),
+    Rule("A PVC is deleted before its restore succeeds", is_restore_finalizer),
+    Rule(
+        "You remove a VolumeAttributesClass that the driver has refused from the PVC",
+        is_error_of_cancelled_modification,
+    ),
+    Rule("Two replicas have the same hostname", is_process_of_lease),
+    Rule("The leader's container restarts", is_restart_counted_as_transition),
+    Rule("A replica becomes the leader", is_event_about_new_leader),
     Rule("A clone is complete", is_clone_finalizer),
     Rule("A write conflicts with another controller's write", is_warning_about_conflict),
     Rule("A PVC is rejected before CreateVolume", is_start_of_rejected_provisioning),

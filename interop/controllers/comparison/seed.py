@@ -1,15 +1,20 @@
-"""Runs the workload of one seed on both sides, round by round, and compares them after each round."""
+"""Runs the workload of one seed on both sides, round by round, and compares them after each round.
+
+In the first rounds nothing fails, and everything is compared. The later rounds have incidents. After those rounds, only
+the objects and the storage are compared, because the requests and events depend on the number and order of retries.
+"""
 
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
 from controllers.api import ApiError
 from controllers.comparison.deployment import Traits, choose_flags
 from controllers.comparison.differences import Difference, Record, compare
+from controllers.comparison.incidents import IncidentRound, incident_rounds
 from controllers.comparison.mirror import Mirror
 from controllers.comparison.record import Recorder
 from controllers.comparison.rules import explain
@@ -20,6 +25,10 @@ from controllers.comparison.workload import Action, Goal, Workload
 ROUND_LIMIT = 120
 # A difference counts when neither side has changed anything for this many seconds.
 PATIENCE = 15
+# The seconds that the controllers get to notice a user's change. This is longer than their longest backoff.
+NOTICE_TIME = 3
+# The seconds after which an incident counts as unfinished. This includes a restart, and the expiry of a Lease.
+RECOVERY_LIMIT = 60
 # On a busy machine, an upstream sidecar exits if the driver takes over a second to return its name.
 UPSTREAM_RESTARTS = 5
 
@@ -38,6 +47,8 @@ class Result:
     rows: set[str] = field(default_factory=set[str])
     # The number of distinct requests of each method, on our side
     calls: dict[str, int] = field(default_factory=dict[str, int])
+    # The description of each incident, and the titles of the sides that have finished it
+    incidents: list[tuple[str, list[str]]] = field(default_factory=list[tuple[str, list[str]]])
 
 
 class Comparison:
@@ -50,8 +61,12 @@ class Comparison:
         self.sides = [Side(seed, is_upstream, self.traits, mirror, logs) for is_upstream in (True, False)]
         self._recorders = [Recorder(side) for side in self.sides]
         self._reported: set[str] = set()
+        # The description of each incident so far, by its name
+        self._descriptions: dict[str, str] = {}
+        # The names of the incidents that a side has not finished. Their objects are not compared.
+        self._unfinished: set[str] = set()
 
-    def run(self) -> Result:
+    def run(self, only_incidents: bool) -> Result:
         workloads = [Workload(self.result.seed, self.traits, side) for side in self.sides]
         with ExitStack() as stack:
             try:
@@ -59,8 +74,16 @@ class Comparison:
                     stack.enter_context(closing(workload.side))
                     workload.prepare()
                     workload.side.start(self.flags)
-                for number, actions in enumerate(zip(*(it.rounds() for it in workloads), strict=True), 1):
+                number = 0
+                ordinary_rounds = [] if only_incidents else [workload.rounds() for workload in workloads]
+                for number, actions in enumerate(zip(*ordinary_rounds, strict=True), 1):
                     self._run_round(number, actions)
+                    self._compare(number)
+                has_capacity = self.traits.has_topology and "--enable-capacity" in self.flags["provisioner"]
+                plans = [incident_rounds(self.result.seed, self.traits, side, has_capacity) for side in self.sides]
+                for rounds in zip(*plans, strict=True):
+                    number += 1
+                    self._run_incidents(number, rounds)
                     self._compare(number)
             except (Stuck, ApiError) as error:
                 self.result.problems.append(str(error))
@@ -90,6 +113,52 @@ class Comparison:
                 if (following := next(action, None) if goal.is_reached() else goal)
             ]
 
+    def _run_incidents(self, number: int, rounds: Sequence[IncidentRound]) -> None:
+        """Takes both sides through one round of incidents. It is a problem if only upstream finishes an incident."""
+        self._run_round(number, [[incident.prepare() for incident in own.incidents] for own in rounds])
+        self._run_round(number, [[incident.fail() for incident in own.incidents] for own in rounds])
+        for own in rounds:
+            for incident in own.incidents:
+                incident.interfere()
+        time.sleep(NOTICE_TIME)
+        for side, own in zip(self.sides, rounds, strict=True):
+            if own.restart:
+                side.restart(self.flags, own.restart)
+        upstream_goals, our_goals = ([incident.recover() for incident in own.incidents] for own in rounds)
+        self._wait_for_recovery(upstream_goals, our_goals)
+        for incident, *goals in zip(rounds[0].incidents, upstream_goals, our_goals, strict=True):
+            finishers = [side.title for side, goal in zip(self.sides, goals, strict=True) if goal.is_reached()]
+            self.result.incidents.append((incident.description, finishers))
+            self._descriptions[incident.name] = incident.description
+            if len(finishers) < len(self.sides):
+                self._unfinished.add(incident.name)
+            if finishers == ["upstream"]:
+                self.result.problems.append(f"in round {number}, only upstream can {goals[0].text}")
+
+    def _wait_for_recovery(self, upstream_goals: list[Goal], our_goals: list[Goal]) -> None:
+        """Waits until both sides have reached their goals, or until the time for that is over."""
+        start = time.monotonic()
+        while time.monotonic() < start + RECOVERY_LIMIT:
+            time.sleep(0.2)
+            self._check_processes()
+            upstream_open, ours_open = (
+                [goal for goal in goals if not goal.is_reached()] for goals in (upstream_goals, our_goals)
+            )
+            # A goal such as "no volume exists" can hold before the next retry, and then be lost for a moment.
+            if not ours_open and time.monotonic() > start + (PATIENCE if upstream_open else NOTICE_TIME):
+                return
+
+    def _differences(self, upstream: Record, ours: Record) -> list[Difference]:
+        """Returns the differences that count in the current round."""
+        if not self.result.incidents:
+            return list(compare(upstream, ours))
+        differences: list[Difference] = []
+        for difference in compare(Record({}, upstream.objects), Record({}, ours.objects)):
+            name = next((name for name in self._descriptions if name in f"{difference.name} {difference.path}"), "")
+            if difference.kind != "Event" and name not in self._unfinished:
+                differences.append(replace(difference, incident=self._descriptions.get(name, "")))
+        return differences
+
     def _compare(self, number: int) -> None:
         """Waits until both sides are at rest. Some writes follow the goal of an action, and events come last."""
         records: list[Record] = []
@@ -99,7 +168,7 @@ class Comparison:
             previous, records = records, [recorder.record() for recorder in self._recorders]
             now = time.monotonic()
             changed = changed if records == previous else now
-            found = [(difference, explain(difference, self.traits)) for difference in compare(*records)]
+            found = [(difference, explain(difference, self.traits)) for difference in self._differences(*records)]
             new: list[Difference] = [it for it, row in found if not row and str(it) not in self._reported]
             if (records == previous and (not new or now > changed + PATIENCE)) or now > deadline:
                 break

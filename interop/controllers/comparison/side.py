@@ -2,12 +2,15 @@
 
 import re
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
+from signal import Signals
 from typing import Any
 
 from controllers.api import Api, ApiError, Json, field
 from controllers.comparison.backend import Backend, DriverWithTraits
 from controllers.comparison.deployment import Traits
+from controllers.comparison.failures import FailureInjector
 from controllers.comparison.mirror import Mirror
 from controllers.sidecars import Pod
 from harness.cluster import WORK
@@ -27,7 +30,10 @@ class Side:
         self.api = Api(self.name)
         self.storage = Backend(traits)
         self.driver = DriverWithTraits(self.driver_name, self.storage, WORK / f"{self.name}.sock")
-        self.pod = Pod(self.name, self.name, self.driver.socket, logs)
+        self.driver.intercept = self.injector = FailureInjector()
+        # As with `hostNetwork`, the host name has dots, and differs from the name of the pod.
+        self.pod = Pod(f"{self.name}.example.com", self.name, self.driver.socket, logs)
+        self.pod.environment["POD_NAME"] = "controller-0"
         # What generated names stand for
         self.aliases: dict[str, str] = {}
         # Objects as they were in the middle of an action
@@ -41,6 +47,12 @@ class Side:
         self.driver.start()
         for role, own in flags.items():
             self.pod.sidecar(role, *own, *COMMON_FLAGS, upstream=self.is_upstream)
+
+    def restart(self, flags: dict[str, list[str]], signal: Signals) -> None:
+        """Ends the sidecars with a signal, and starts new sidecars with the same host name."""
+        while self.pod.containers:
+            self.pod.containers.pop().stop(signal)
+        self.start(flags)
 
     def close(self) -> None:
         """Also deletes the objects, which would slow down the sidecars of later seeds."""
@@ -64,6 +76,13 @@ class Side:
 
     def delete(self, kind: str, name: str) -> None:
         self.api.delete(kind, name)
+
+    def attach(self, handle: str, node: str, source: Json) -> str:
+        """Creates a VolumeAttachment with the name that Kubernetes would choose, and returns the name."""
+        name = "csi-" + sha256(f"{handle}{self.driver_name}{node}".encode()).hexdigest()
+        self.aliases[name] = f"<{handle} on {node}>"
+        self.create("VolumeAttachment", name, spec={"attacher": self.driver_name, "nodeName": node, "source": source})
+        return name
 
     def secret(self, namespace: str, name: str) -> Json:
         """Creates a Secret whose content shows its name, unless it exists, and returns a reference."""

@@ -5,7 +5,6 @@ Each choice depends only on the seed and on earlier choices, never on the cluste
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from hashlib import sha256
 from random import Random
 
 from controllers.api import Json
@@ -213,7 +212,7 @@ class Workload:
         if self.random.random() < 0.1:
             yield from self._attach_inline(node)
         elif volume := self._take_volume(lambda it: it.access_modes != MIXED_MODES and node not in it.attachments):
-            name = volume.attachments[node] = self._attachment(volume.handle, node, {"persistentVolumeName": volume.pv})
+            name = volume.attachments[node] = side.attach(volume.handle, node, {"persistentVolumeName": volume.pv})
             goal = f"attach {volume.name} to {node.removeprefix(side.name + '-')}"
             yield self._until(goal, "VolumeAttachment", name, "status.attached", True)
 
@@ -367,19 +366,11 @@ class Workload:
             csi["controllerPublishSecretRef"] = self.side.secret(self.side.vault, "imported-publish")
         return csi
 
-    def _attachment(self, handle: str, node: str, source: Json) -> str:
-        """Creates a VolumeAttachment with the name that Kubernetes would choose, and returns the name."""
-        side = self.side
-        name = "csi-" + sha256(f"{handle}{side.driver_name}{node}".encode()).hexdigest()
-        side.aliases[name] = f"<{handle} on {node}>"
-        side.create("VolumeAttachment", name, spec={"attacher": side.driver_name, "nodeName": node, "source": source})
-        return name
-
     def _attach_inline(self, node: str) -> Action:
         handle = self._name("imported/inline")
         spec = {"csi": self._csi_source(handle), "accessModes": self.random.choice(ACCESS_MODES)}
         self.side.storage.import_volume(handle, GIB)
-        name = self._attachment(handle, node, {"inlineVolumeSpec": spec})
+        name = self.side.attach(handle, node, {"inlineVolumeSpec": spec})
         yield self._until(f"attach {handle}", "VolumeAttachment", name, "status.attached", True)
         self.side.keep("VolumeAttachment", name, "while it is attached")
         self.side.delete("VolumeAttachment", name)

@@ -1,0 +1,120 @@
+"""Generates incidents. In an incident, an operation fails for a while, and a user may change its objects meanwhile.
+
+The incidents of a round go through their phases together: `prepare`, `fail`, `interfere`, an optional restart of the
+controllers, and `recover`. If anything happens between two attempts, the failure lasts until `recover`. Both sides
+therefore see the same order of events, however often they retry.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from random import Random
+from signal import SIGKILL, SIGTERM, Signals
+
+from controllers.comparison import operations
+from controllers.comparison.deployment import Traits
+from controllers.comparison.failures import FINAL_CODES, NON_FINAL_CODES, CallFailure
+from controllers.comparison.operations import ATTRIBUTES_CLASS, Operation
+from controllers.comparison.side import Side
+from controllers.comparison.workload import Action, Goal
+
+INCIDENTS_PER_ROUND = 6
+# How often each operation is chosen, relative to the others
+WEIGHTS: dict[type[Operation], float] = {
+    operations.Provision: 2,
+    operations.Clone: 2,
+    operations.Restore: 3,
+    operations.DeleteVolume: 1,
+    operations.Attach: 1,
+    operations.Detach: 1,
+    operations.Expand: 3,
+    operations.Modify: 3,
+    operations.TakeSnapshot: 2,
+    operations.ImportSnapshot: 1,
+    operations.DeleteSnapshot: 1,
+}
+
+
+class Incident:
+    """One operation on one side, with its cause of failure and the user's change."""
+
+    def __init__(self, operation: Operation, random: Random, traits: Traits, has_restart: bool) -> None:
+        self.operation, self.name = operation, operation.name
+        self._change = random.choice(operation.changes()) if random.random() < 0.7 else None
+        kinds = [kind for kind in operation.dependencies if kind != ATTRIBUTES_CLASS or traits.can("MODIFY_VOLUME")]
+        # The kind of the object that is missing. If this is None, the driver returns errors instead.
+        self._missing_kind = random.choice(kinds) if kinds and random.random() < 0.25 else None
+        code = random.choice(FINAL_CODES + NON_FINAL_CODES)
+        is_applied = code in NON_FINAL_CODES and random.random() < 0.5
+        self._min_failures = random.choice([1, 1, 2, 3])
+        limit = math.inf if self._change or has_restart else self._min_failures
+        self._failure = CallFailure(operation.method, self.name, code, is_applied, limit)
+        cause = f"no {self._missing_kind}" if self._missing_kind else code + " after success" * is_applied
+        change = self._change.__name__ if self._change else "no change"
+        self.description = f"{type(operation).__name__}, {change}, {cause}" + ", restart" * has_restart
+
+    def prepare(self) -> Action:
+        # The preparation needs the Secret, so only this class can be missing from the start.
+        if self._missing_kind == ATTRIBUTES_CLASS:
+            self.operation.withheld.append(ATTRIBUTES_CLASS)
+        for kind in ("Secret", "StorageClass", *self.operation.other_classes):
+            if kind not in self.operation.withheld:
+                self.operation.provide(kind)
+        yield from self.operation.prepare()
+
+    def fail(self) -> Action:
+        """Requests the operation, and waits until it has failed."""
+        operation = self.operation
+        if self._missing_kind == "Secret":
+            operation.withhold("Secret")
+        elif not self._missing_kind:
+            operation.side.injector.failures.append(self._failure)
+        operation.request()
+        yield self._goal("attempt", operation.has_reported_error if self._missing_kind else self._has_failed_enough)
+
+    def interfere(self) -> None:
+        if self._change:
+            self._change()
+
+    def recover(self) -> Goal:
+        """Removes the cause of the failure, and returns the state that the controllers then have to reach."""
+        self._failure.limit = 0
+        self.operation.provide_withheld()
+        return self._goal("finish", self.operation.is_done)
+
+    def _has_failed_enough(self) -> bool:
+        # After INVALID_ARGUMENT, the upstream provisioner waits five minutes.
+        return self._failure.count >= (1 if self._failure.code == "INVALID_ARGUMENT" else self._min_failures)
+
+    def _goal(self, verb: str, condition: Callable[[], object]) -> Goal:
+        def is_reached() -> object:
+            self.operation.act_as_kubernetes()
+            return condition()
+
+        return Goal(f"{verb} {self.name} ({self.description})", is_reached)
+
+
+@dataclass
+class IncidentRound:
+    incidents: list[Incident]
+    # The signal that restarts the controllers between two attempts
+    restart: Signals | None
+
+
+def incident_rounds(seed: int, traits: Traits, side: Side, publishes_capacity: bool) -> Iterator[IncidentRound]:
+    """Yields the rounds of one side. All choices depend only on the seed."""
+    random = Random(f"incidents {seed}")
+    weights = {kind: weight for kind, weight in WEIGHTS.items() if traits.can(kind.capability)}
+    if not traits.can("CREATE_DELETE_SNAPSHOT"):
+        weights.pop(operations.ImportSnapshot, None)
+
+    def choose_operations() -> list[type[Operation]]:
+        return random.choices(list(weights), list(weights.values()), k=INCIDENTS_PER_ROUND)
+
+    plans = [(choose_operations(), None), (choose_operations(), random.choice([SIGKILL, SIGTERM]))]
+    if publishes_capacity:
+        # These incidents have their own round, because each new volume also refreshes the capacity.
+        plans.insert(0, ([operations.PublishCapacity] * 2, None))
+    for round_number, (kinds, restart) in enumerate(plans, 1):
+        chosen = [kind(side, f"incident{round_number}{number}", random) for number, kind in enumerate(kinds)]
+        yield IncidentRound([Incident(operation, random, traits, bool(restart)) for operation in chosen], restart)
