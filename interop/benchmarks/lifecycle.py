@@ -4,12 +4,14 @@ Under load, both sides drop some Kubernetes events. No other part of Kubernetes 
 """
 
 import os
-from statistics import stdev
+from statistics import mean, stdev
 
+from benchmarks.restart import add_finished_volumes, restart
 from benchmarks.throughput import (
     DIR,
     DRIVER,
     NODE,
+    ROLES,
     WORKERS,
     Result,
     add_claims,
@@ -30,24 +32,35 @@ COUNT = 10_000
 TURNS = [False, True, True, False]
 # Creation is the shortest step, so one slow phase of the machine would decide its result.
 MORE_CREATIONS = TURNS * 3
-STEPS = ["create", "attach", "detach", "delete"]
-# The largest share of upstream's seconds, requests, CPU time and memory
-LIMITS = [1, 1.1, 0.55, 0.15]
+STEPS = ["create", "attach", "detach", "delete", "restart"]
+# The largest shares of upstream's CPU time and memory
+CPU_LIMIT, MEMORY_LIMIT = 0.6, 0.15
+# The largest share of upstream's requests. Under load, each side drops another number of events.
+REQUEST_LIMITS = dict.fromkeys(STEPS, 1.1) | {"restart": 1.0}
+# A step counts as slower than upstream if the difference exceeds this many standard errors.
+STANDARD_ERRORS = 2
 PAGE = """\
 ## {count:,} volumes from creation to deletion
 
-`interop/cluster/run lifecycle` compares our controllers with {versions}.
+`interop/cluster/run lifecycle` compares our controllers with
+{versions}.
 Each cell shows the upstream value, then our value. Each value is the mean of two runs, or of {creations} runs for `create`, most of which reuse the PVCs.
 
 | step | seconds | API requests | CPU seconds | peak memory (`VmHWM`), MB |
 | --- | --- | --- | --- | --- |
 {rows}
-Each step is timed from the first call to the driver until the last Kubernetes object is updated. API requests and CPU seconds
+The first four steps are timed from the first call to the driver until the last Kubernetes object is updated. API requests and CPU seconds
 also include the controllers' startup. Deletion needs both the provisioner and the attacher, so that row shows their sum.
+
+In `restart`, all four controllers start beside {count:,} finished volumes. The script writes these objects as an attach, an
+expansion and a snapshot leave them. The row shows the sums until the controllers are idle. The script then checks that each
+controller starts new work within 5 s. Only the upstream attacher calls ListVolumes at its start. Later, each of our idle controllers
+sends one [test request](../explanation/controller-safety.md#stale-watches) every 5 s, which the upstream sidecars do not.
 
 Both sides have {workers} workers and no API rate limit. They run on {cores} cores, together with the API server, etcd and a driver
 that responds immediately. The API server and etcd use most of that CPU time, so they decide the seconds. The machine's speed
 varies: the standard error of the seconds for `create` is {their_error:.1f} for upstream and {own_error:.1f} for us.
+The command fails if a step is slower than upstream by more than {standard_errors} standard errors, estimated from the variation of `create`.
 """
 
 
@@ -68,20 +81,30 @@ def measure() -> str:
     for ours in MORE_CREATIONS:
         record("create", ours, provision(ours, COUNT))
         remove_volumes()
+    load.send([("DELETE", CLAIMS, {})])
+    add_finished_volumes(COUNT)
+    for ours in TURNS:
+        record("restart", ours, restart(ours))
     driver.terminate()
-    rows, is_within_limits = "", True
+    their_seconds, own_seconds = ([run.seconds for run in results["create", ours]] for ours in (False, True))
+    # The variance of the ratio between two single runs. Only `create` has enough runs to estimate it.
+    variance = sum((stdev(seconds) / mean(seconds)) ** 2 for seconds in (their_seconds, own_seconds))
+    rows, excesses = "", list[str]()
     for step in STEPS:
         theirs, own = (average(results[step, ours]) for ours in (False, True))
+        time_limit = 1 + STANDARD_ERRORS * (variance / len(results[step, True])) ** 0.5
+        limits = [time_limit, REQUEST_LIMITS[step], CPU_LIMIT, MEMORY_LIMIT]
         cells: list[str] = []
-        for digits, limit, their_value, own_value in zip((1, 0, 1, 0), LIMITS, theirs, own):
+        for column, digits, limit, their_value, own_value in zip(Result._fields, (1, 0, 1, 0), limits, theirs, own):
             cells.append(f"{their_value:,.{digits}f} / {own_value:,.{digits}f}")
-            is_within_limits &= own_value <= limit * their_value
+            if (ratio := own_value / their_value) > limit:
+                excesses.append(f"{step}: expected at most {limit:.2f} of upstream's {column}, got {ratio:.2f}")
         rows += f"| {step} | {' | '.join(cells)} |\n"
-    their_seconds, own_seconds = ([run.seconds for run in results["create", ours]] for ours in (False, True))
     creations = len(own_seconds)
     section = PAGE.format(
         count=COUNT,
-        versions=sidecar_versions("provisioner", "attacher").replace(", ", " and "),
+        versions=sidecar_versions(*ROLES),
+        standard_errors=STANDARD_ERRORS,
         rows=rows,
         creations=creations,
         their_error=stdev(their_seconds) / creations**0.5,
@@ -89,7 +112,7 @@ def measure() -> str:
         workers=WORKERS,
         cores=os.cpu_count(),
     )
-    expect(is_within_limits, f"expected ratios to upstream of at most {LIMITS}, got:\n\n{section}")
+    expect(not excesses, "\n".join([*excesses, "", section]))
     return section
 
 

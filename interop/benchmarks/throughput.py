@@ -20,6 +20,7 @@ from harness.processes import BUILT, Failure, accepts, wait_for
 from harness.scripted import UNLIMITED
 
 DRIVER, NODE, WORKERS = "scripted.example.org", "throughput", 100
+ROLES = ["provisioner", "attacher", "resizer", "snapshotter"]
 DIR = cluster.WORK / "throughput"
 # Creating 1,000 takes a second, and one garbage collection in the API server is a large part of that.
 RACE_SIZE, RACES = 1_000, 30
@@ -77,8 +78,8 @@ def prepare() -> "subprocess.Popen[str]":
     (DIR / "kubeconfig").write_text(
         kubeconfig.replace("insecure-skip-tls-verify: true", f"certificate-authority: {cluster.WORK}/apiserver.crt")
     )
-    for name in ("csi-provisioner", "csi-attacher"):
-        (DIR / name).symlink_to(BUILT / "csi-identity")
+    for role in ROLES:
+        (DIR / f"csi-{role}").symlink_to(BUILT / "csi-identity")
     flags = ["--network", "--bare", f"--dir={DIR}", f"--endpoint=unix://{DIR}/csi.sock", f"--node-id={NODE}"]
     driver = cluster.run(BUILT / "scripted-driver", *flags, log="throughput-driver")
     wait_for("the driver", lambda: accepts(DIR / "csi.sock"))
@@ -193,7 +194,8 @@ def field(line: bytes, name: str) -> str:
 
 
 def start(ours: bool, role: str) -> "subprocess.Popen[str]":
-    flags = [f"--csi-address={DIR}/csi.sock", f"--kubeconfig={DIR}/kubeconfig", f"--worker-threads={WORKERS}"]
+    flags = [f"--csi-address={DIR}/csi.sock", f"--kubeconfig={DIR}/kubeconfig"]
+    flags += [f"--workers={WORKERS}" if role == "resizer" else f"--worker-threads={WORKERS}"]
     flags += [] if ours else UNLIMITED
     # The attacher's comparison with ListVolumes is not measured.
     flags += ["--reconcile-sync=1h"] if role == "attacher" else []
