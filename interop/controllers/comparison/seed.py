@@ -174,7 +174,12 @@ class Comparison:
                 break
             time.sleep(1 if new and records == previous else 0.4)
         if records != previous:
-            raise Stuck(f"after round {number}, the objects still change for {ROUND_LIMIT} s")
+            lines = [
+                f"{side.title}: {change.kind} {change.name} {'.'.join(change.path)}"
+                for side, before, after in zip(self.sides, previous, records, strict=True)
+                for change in compare(before, after)
+            ]
+            raise Stuck("\n    ".join([f"after round {number}, the objects still change for {ROUND_LIMIT} s", *lines]))
         self._reported.update(map(str, new))
         self.result.problems += [f"after round {number}: {difference}" for difference in new]
         self.result.rows.update(row for _, row in found if row)
