@@ -118,7 +118,8 @@ async fn the_resizer_finds_its_work_whichever_watch_is_late() {
 
 #[tokio::test]
 async fn a_start_needs_a_list_request_only_if_the_server_cannot_stream_the_list() {
-    let servers: [(fn(&FakeApiServer), usize); 3] =
+    type Configure = fn(&FakeApiServer);
+    let servers: [(Configure, usize); 3] =
         [(|_| {}, 0), (FakeApiServer::use_old_etcd, 1), (FakeApiServer::ignore_streamed_lists, 1)];
     for (configure, lists) in servers {
         let mut cluster = start_resizer_with_capabilities(&[ExpandVolume], "2Gi").await;

@@ -81,7 +81,7 @@ impl ManagedPvcs {
         watches.pvc_listeners.push(Box::new(move |event| match event {
             Event::Init => volumes.lock().unfinished_pvcs.clear(),
             Event::Apply(pvc) | Event::InitApply(pvc) => {
-                volumes.lock().on_pvc(pvc, work_of(pvc), &queue)
+                volumes.lock().on_pvc(pvc, work_of(pvc), &queue);
             }
             Event::Delete(pvc) => volumes.lock().on_pvc(pvc, None, &queue),
             Event::InitDone => {}
