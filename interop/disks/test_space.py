@@ -1,6 +1,8 @@
 """Thick volumes keep their space, keepFree holds, and GetCapacity reports what is left."""
 
 import os
+import random
+import re
 import shutil
 import subprocess
 from contextlib import suppress
@@ -8,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from disks import linux
+from disks import linux, manual
 from disks.client import CallError, code
 from disks.disk import FILE_SYSTEMS
 from disks.host import KEEP_FREE, ROOT
@@ -91,6 +93,57 @@ def test_a_full_copy_on_xfs_takes_no_more_space_than_its_data(node):
     node.take_snapshot(volume)
     [snapshot] = (disk.path / "snapshots").glob("*.img")
     assert snapshot.stat().st_blocks * 512 < 35 * MIB
+    assert re.search("WARN.*making a full copy.*no space for a reflink.*bytes are needed", node.log.read_text())
+
+
+@REFLINKS
+def test_an_expansion_of_a_volume_with_a_snapshot_needs_its_new_bytes_twice(node, fs):
+    node.pools["default"] = "mnt/disk"
+    small_disk(node, "mnt/disk", fs, 200 * MIB)
+    node.start()
+    volume = node.create(size=32 * MIB, fs=None)
+    device = node.client.mount(volume)
+    overwrite(device, volume.size)
+    snapshot = node.take_snapshot(volume)
+    capacity = node.client.capacity() // MIB
+    with pytest.raises(CallError, match="bytes are needed, but only"):
+        node.client.expand(volume, volume.size + (capacity // 2 + 8) * MIB)
+    node.client.expand(volume, volume.size + (capacity // 2 - 8) * MIB)
+    assert node.client.capacity() > 0
+    overwrite(device, volume.size)
+    node.client.delete(snapshot)
+    node.client.expand(volume, volume.size + node.client.capacity() - 8 * MIB)
+
+
+@pytest.mark.parametrize("section", ["Replace a disk", "Restore an image", "Btrfs", "Large snapshots after a copy"])
+def test_snapshots_stay_small_after_the_manuals_commands(node, section):
+    node.pools["default"] = "mnt/disk"
+    disk = node.add_disk("mnt/disk", "btrfs" if section == "Btrfs" else "ext4")
+    node.start()
+    volume = node.write(node.create(size=64 * MIB), "precious")
+    image, backup = disk.path / f"volumes/{volume.name}.img", ROOT / "backup.img"
+    linux.run("cp", "--sparse=never", image, backup)
+    node.stop()
+    if section == "Replace a disk":
+        new = node.add_disk("mnt/new")
+        manual.run_section(section, POOL=disk.path, NEW=new.path)
+        node.unmount("mnt/disk")
+        new.mount(ROOT / "mnt/disk")
+        disk = new
+    else:
+        linux.run("cp", "--sparse=never", "--preserve=timestamps", backup, image)
+        manual.run_section(section, POOL=disk.path, BACKUP=backup, IMAGE=image)
+    node.start()
+    node.wait_until_all_are_ready()
+    image = disk.path / f"volumes/{volume.name}.img"
+    assert image.stat().st_blocks * 512 < 8 * MIB
+    assert node.read(volume) == "precious"
+    assert image.stat().st_blocks * 512 >= volume.size
+    if section != "Btrfs":
+        node.take_snapshot(volume)
+        [snapshot] = (disk.path / "snapshots").glob("*.img")
+        assert snapshot.stat().st_blocks * 512 < 8 * MIB
+        assert re.search("INFO.*making a full copy.*has no reflinks", node.log.read_text())
 
 
 def test_the_first_thin_volume_of_an_almost_full_pool_gets_spare_space(node):
@@ -102,21 +155,21 @@ def test_the_first_thin_volume_of_an_almost_full_pool_gets_spare_space(node):
     assert soon((disk.path / "spare-space").exists)
 
 
-def test_capacity_returns_when_the_snapshot_of_a_running_volume_is_deleted(node):
+def test_random_updates_after_a_snapshot_do_not_cut_an_image_into_single_pages(node):
     node.pools["default"] = "mnt/disk"
-    node.add_disk("mnt/disk", "xfs")
+    disk = node.add_disk("mnt/disk", "xfs")
     node.start()
-    volume = node.create(size=64 * MIB, fs=None)
+    volume = node.create(size=8 * MIB, fs=None)
     device = node.client.mount(volume)
     overwrite(device, volume.size)
-    before = node.client.capacity()
-    snapshot = node.take_snapshot(volume)
+    node.take_snapshot(volume)
+    pages = range(0, volume.size, 8192)
     with open(device, "r+b", buffering=0) as file:
-        for offset in range(0, volume.size, MIB // 4):
-            os.pwrite(file.fileno(), b"x" * 4096, offset)
-        os.fsync(file.fileno())
-    node.client.delete(snapshot)
-    assert soon(lambda: node.client.capacity() > before - 4 * MIB), before - node.client.capacity()
+        for offset in random.Random(1).sample(pages, len(pages)):
+            os.pwrite(file.fileno(), b"x" * 8192, offset)
+            os.fdatasync(file.fileno())
+    status = linux.run("xfs_io", "-r", "-c", "stat", disk.path / f"volumes/{volume.name}.img")
+    assert int(re.search(r"nextents = (\d+)", status)[1]) < len(pages) // 4
 
 
 def test_a_refusal_explains_how_its_numbers_differ_from_df(node):

@@ -24,7 +24,6 @@
 pub(crate) mod btrfs;
 pub(crate) mod metadata;
 pub(crate) mod writers;
-pub(crate) mod xfs;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};

@@ -255,8 +255,13 @@ impl OpenPool {
     /// device that is attached to the file.
     pub(crate) fn grow(&self, image: &mut Image, size: u64) -> Result<(), Status> {
         check_thin_size(size, image.metadata.thin)?;
-        let additional_bytes = if image.metadata.thin { 0 } else { size - image.size };
-        let reservation = self.space.reserve(additional_bytes)?;
+        let reservation = if image.metadata.thin {
+            self.space.reserve(0)?
+        } else {
+            self.index.refresh(ImageKind::Volume, &image.name);
+            let volume = self.index.footprint(ImageKind::Volume, &image.name).unwrap_or_default();
+            self.space.reserve_expansion(size - image.size, volume)?
+        };
         let grow_result = image.grow(size);
         if grow_result.is_ok() {
             self.index.count_change();

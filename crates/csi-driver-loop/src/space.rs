@@ -89,9 +89,8 @@ pub(crate) struct FreeSpace {
 pub(crate) struct Reservation<'a> {
     space: &'a PoolSpace,
     bytes: u64,
-    /// If the operation makes a reflink copy, the ID of the group of images that will share disk
-    /// blocks with that copy. Otherwise `None`.
-    family: Option<u64>,
+    /// The operation's entry in [`LedgerState::pending`], if it has an entry.
+    pending: Option<Footprint>,
 }
 
 /// The storage whose free space several pools share: a filesystem, or the zpool of a ZFS dataset.
@@ -117,9 +116,9 @@ struct Ledger {
 #[derive(Default)]
 struct LedgerState {
     pools: Vec<Weak<dyn LedgerAccount>>,
-    /// One entry for each reflink copy that is in progress. Each entry is the ID of the group of
-    /// images that will share disk blocks with the copy (see [`Footprint::family`]).
-    pending_reflinks: Vec<u64>,
+    /// A placeholder for each reflink copy and each expansion that is in progress. Both raise the
+    /// free space that thick volumes need for overwriting shared blocks.
+    pending: Vec<Footprint>,
     /// The total number of bytes that running operations have reserved.
     reserved: u64,
 }
@@ -199,20 +198,41 @@ impl PoolSpace {
 
     /// Reserves disk space for an operation. Fails with RESOURCE_EXHAUSTED if too little is free.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<Reservation<'_>, Status> {
-        self.reserve_in_family(bytes, None)
+        self.reserve_with(bytes, None)
     }
 
-    /// Reserves `bytes` of disk space for a new image. For a reflink copy, `family` is the ID of
-    /// the group of images that will share disk blocks with the new image.
+    /// Reserves `bytes` of disk space for a reflink copy. `family` is the ID of the group of images
+    /// that will share disk blocks with the new image.
     ///
-    /// Overwriting a shared block needs a new block. So for a reflink copy, the function also
-    /// reserves the space with which the thick volumes in that group can be overwritten.
-    pub(crate) fn reserve_in_family(
+    /// Overwriting a shared block needs a new block. So the function also reserves the space with
+    /// which the thick volumes in that group can be overwritten.
+    pub(crate) fn reserve_reflink(
         &self,
         bytes: u64,
-        family: Option<u64>,
+        family: u64,
     ) -> Result<Reservation<'_>, Status> {
-        if family.is_some() {
+        self.reserve_with(bytes, Some(Footprint { family, ..Footprint::default() }))
+    }
+
+    /// Reserves the disk space for adding `bytes` to a thick volume. If the volume may share blocks,
+    /// the new bytes count twice, as its other bytes do.
+    pub(crate) fn reserve_expansion(
+        &self,
+        bytes: u64,
+        volume: Footprint,
+    ) -> Result<Reservation<'_>, Status> {
+        let added = Footprint { is_expansion: true, size: bytes, allocated: bytes, ..volume };
+        self.reserve_with(bytes, Some(added))
+    }
+
+    /// Reserves `bytes` of disk space, and the space by which the placeholder `pending` raises the
+    /// needs of thick volumes.
+    fn reserve_with(
+        &self,
+        bytes: u64,
+        pending: Option<Footprint>,
+    ) -> Result<Reservation<'_>, Status> {
+        if pending.is_some() {
             // Pods may have used up the space that an earlier copy has reserved.
             self.sync_free_space();
         }
@@ -221,14 +241,12 @@ impl PoolSpace {
         let mut state = self.ledger.state.lock();
         loop {
             let free_space = self.free_space_with(&state)?;
-            let reflink_cost = family.map_or(0, |family| state.cost_of_reflink(family));
-            let total = bytes.saturating_add(reflink_cost);
+            let added_need = pending.map_or(0, |pending| state.need_added_by(pending));
+            let total = bytes.saturating_add(added_need);
             if total <= free_space.available() {
-                if let Some(family) = family {
-                    state.pending_reflinks.push(family);
-                }
+                state.pending.extend(pending);
                 state.reserved += bytes;
-                return Ok(Reservation { space: self, bytes, family });
+                return Ok(Reservation { space: self, bytes, pending });
             }
             // The bytes that a running operation has just allocated count twice until it ends.
             let may_fit_later = total <= FreeSpace { reserved: 0, ..free_space }.available();
@@ -407,10 +425,10 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.space.sync_free_space();
         let mut state = self.space.ledger.state.lock();
-        if let Some(family) = self.family
-            && let Some(position) = state.pending_reflinks.iter().position(|other| *other == family)
+        if let Some(pending) = self.pending
+            && let Some(position) = state.pending.iter().position(|other| *other == pending)
         {
-            state.pending_reflinks.swap_remove(position);
+            state.pending.swap_remove(position);
         }
         drop(state);
         self.release(self.bytes);
@@ -418,26 +436,23 @@ impl Drop for Reservation<'_> {
 }
 
 impl LedgerState {
-    /// Returns the size and allocation of all images on the filesystem, with an empty placeholder
-    /// for each reflink copy that is in progress.
+    /// Returns the size and allocation of all images on the filesystem, including the
+    /// placeholders of running operations.
     fn footprints(&self) -> Vec<Footprint> {
         let mut footprints = Vec::new();
         for pool in self.pools.iter().filter_map(Weak::upgrade) {
             footprints.extend(pool.footprints());
         }
-        for &family in &self.pending_reflinks {
-            footprints.push(Footprint { family, ..Footprint::default() });
-        }
+        footprints.extend(&self.pending);
         footprints
     }
 
-    /// Returns how much more free space, in bytes, the existing volumes need if a new reflink copy
-    /// shares their blocks. `family` is the ID of the group of images that will share blocks with
-    /// the copy.
-    fn cost_of_reflink(&self, family: u64) -> u64 {
+    /// Returns how much more free space, in bytes, the thick volumes need after the reflink copy or
+    /// expansion that `pending` describes.
+    fn need_added_by(&self, pending: Footprint) -> u64 {
         let mut footprints = self.footprints();
         let need_before = total_need(&footprints);
-        footprints.push(Footprint { family, ..Footprint::default() });
+        footprints.push(pending);
         total_need(&footprints) - need_before
     }
 }

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::FoundImage;
 use super::freeze::LockedImage;
-use crate::images::{Image, xfs};
+use crate::images::Image;
 use crate::loop_device::LoopDevice;
 use crate::space::Reservation;
 
@@ -28,9 +28,19 @@ pub(super) struct CopyTarget<'a, 'b> {
     pub(super) file: &'a File,
     /// The size of the new image if it is a thick volume, or `None` if it is thin.
     pub(super) thick_size: Option<u64>,
-    /// Whether enough space is reserved to make the copy a reflink.
-    pub(super) may_reflink: bool,
+    /// The reason why the copy cannot be a reflink, or `None` if a reflink is to be tried.
+    pub(super) full_copy_reason: Option<FullCopyReason>,
     pub(super) reservation: &'a mut Reservation<'b>,
+}
+
+/// The reason why the driver copies all data of an image instead of making a reflink.
+pub(super) enum FullCopyReason {
+    /// The filesystem has no reflinks, or the source is on another filesystem.
+    Unsupported,
+    /// The space for overwriting the shared blocks is not free.
+    NoSpace(Status),
+    /// The filesystem has refused the reflink.
+    Refused(Errno),
 }
 
 /// Makes a point-in-time copy of an image. Returns true if the copy is a reflink, which shares the
@@ -77,12 +87,12 @@ impl CopyTarget<'_, '_> {
     /// Tries to make the target file a reflink of the source. Returns false if a reflink is not
     /// possible, in which case the data has to be copied instead.
     fn try_reflink(
-        &self,
+        &mut self,
         source: &FoundImage,
         locked: &LockedImage,
         is_attached: bool,
     ) -> Result<bool, Status> {
-        if !self.may_reflink {
+        if self.full_copy_reason.is_some() {
             return Ok(false);
         }
         // A pod may have overwritten shared blocks since the space was reserved. The reflink shares
@@ -91,20 +101,23 @@ impl CopyTarget<'_, '_> {
             let id = &source.image.id;
             return Err(Status::aborted(format!("the free space to copy {id} was just used up")));
         }
-        if ioctl_ficlone(self.file, &locked.file).is_err() {
-            return Ok(false);
+        match ioctl_ficlone(self.file, &locked.file) {
+            Ok(()) => return Ok(true),
+            Err(Errno::OPNOTSUPP | Errno::XDEV) => {
+                self.full_copy_reason = Some(FullCopyReason::Unsupported);
+            }
+            Err(error) => self.full_copy_reason = Some(FullCopyReason::Refused(error)),
         }
-        let files = [self.file, &locked.file];
-        if let Err(error) = files.into_iter().try_for_each(xfs::limit_copy_on_write) {
-            tracing::warn!(image = source.image.id, %error, "cannot set cowextsize");
-        }
-        Ok(true)
+        Ok(false)
     }
 
     /// Copies the written parts of the source image to the target file. All other parts stay holes.
     fn copy_data(&mut self, source: &Image, source_file: &File) -> Result<(), Status> {
         let ranges = data_ranges(source_file).at(source.path.display_path())?;
         self.reservation.raise_to(self.thick_size.unwrap_or(total_length(&ranges)))?;
+        if let Some(reason) = &self.full_copy_reason {
+            reason.log(&source.id, total_length(&ranges));
+        }
         // XFS allocates extra blocks at the end of a file that grows, and would keep those blocks.
         let set_length = || self.file.set_len(source_file.metadata()?.len());
         set_length().at(source.path.display_path())?;
@@ -118,6 +131,26 @@ impl CopyTarget<'_, '_> {
         // The next copy would mistake blocks that the kernel has read ahead for written data.
         _ = fadvise(source_file, 0, None, Advice::DontNeed);
         Ok(())
+    }
+}
+
+impl FullCopyReason {
+    /// Logs the start of a full copy. The line is a warning if users would expect a reflink.
+    fn log(&self, source: &str, bytes: u64) {
+        match self {
+            Self::Unsupported => {
+                let reason = "the disk has no reflinks, or the source is on another disk";
+                tracing::info!(source, bytes, reason, "making a full copy");
+            }
+            Self::NoSpace(error) => {
+                let reason = format!("no space for a reflink: {}", error.message());
+                tracing::warn!(source, bytes, reason, "making a full copy");
+            }
+            Self::Refused(error) => {
+                let reason = format!("the reflink failed: {error}");
+                tracing::warn!(source, bytes, reason, "making a full copy");
+            }
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::fs::File;
 use csi_node::At;
 use tonic::Status;
 
-use super::copy::{CopyTarget, copy_image, data_bytes};
+use super::copy::{CopyTarget, FullCopyReason, copy_image, data_bytes};
 use super::{FoundImage, OpenPool, check_thin_size};
 use crate::host_mounts::PinnedPath;
 use crate::image_id::DEFAULT_POOL;
@@ -54,24 +54,28 @@ impl OpenPool {
         new.metadata.min_size = Some(new.size);
         // This call notes whether the new image is the pool's first thin volume.
         self.update_spare_file();
-        let (mut reservation, may_reflink) = self.reserve_for(&new)?;
+        let (mut reservation, full_copy_reason) = self.reserve_for(&new)?;
         precheck(&mut reservation)?;
-        let result = self.write_image(new, &mut reservation, may_reflink);
+        let result = self.write_image(new, &mut reservation, full_copy_reason);
         drop(reservation);
         self.update_spare_file();
         self.commit()?;
         result
     }
 
-    /// Reserves the disk space for a new image. Returns the reservation, and whether the
-    /// reservation allows a reflink of the source instead of a full copy.
-    fn reserve_for(&self, new: &NewImage) -> Result<(Reservation<'_>, bool), Status> {
+    /// Reserves the disk space for a new image. Returns the reservation, and the reason why the
+    /// image has to be a full copy of its source, if there is such a reason.
+    fn reserve_for(
+        &self,
+        new: &NewImage,
+    ) -> Result<(Reservation<'_>, Option<FullCopyReason>), Status> {
         let NewImage { size, ref metadata, .. } = *new;
         let Some(source) = new.source else {
             let format_overhead = metadata.fs.map_or(0, |fs_type| fs_type.format_overhead(size));
             let bytes = if metadata.thin { format_overhead } else { size };
-            return Ok((self.space.reserve(bytes)?, false));
+            return Ok((self.space.reserve(bytes)?, None));
         };
+        let mut reason = FullCopyReason::Unsupported;
         if self.space.may_share_blocks_with(&source.pool.space) {
             let source_index = &source.pool.index;
             source_index.refresh(source.kind, &source.image.name);
@@ -85,15 +89,15 @@ impl OpenPool {
                 let unshared_bytes = size.saturating_sub(data_bytes(&source.image)?);
                 size.saturating_add(unshared_bytes)
             };
-            match self.space.reserve_in_family(bytes, Some(footprint.family)) {
-                Ok(reservation) => return Ok((reservation, true)),
+            match self.space.reserve_reflink(bytes, footprint.family) {
+                Ok(reservation) => return Ok((reservation, None)),
                 // A full copy is no alternative, because a raw block volume cannot be frozen.
                 Err(error) if source.is_raw_and_attached()? => return Err(error),
-                Err(_) => {}
+                Err(error) => reason = FullCopyReason::NoSpace(error),
             }
         }
         let bytes = if metadata.thin { data_bytes(&source.image)? } else { size };
-        Ok((self.space.reserve(bytes)?, false))
+        Ok((self.space.reserve(bytes)?, Some(reason)))
     }
 
     /// Adds a new image to the node's saved list of the disk's images, and then writes the image
@@ -102,7 +106,7 @@ impl OpenPool {
         &self,
         new: NewImage,
         reservation: &mut Reservation,
-        may_reflink: bool,
+        full_copy_reason: Option<FullCopyReason>,
     ) -> Result<Image, Status> {
         let NewImage { kind, name, size, metadata, source } = new;
         // The record lists the image before the image exists. If the node reboots now and the disk
@@ -112,7 +116,7 @@ impl OpenPool {
         let fill = |file: &File, path: &PinnedPath, metadata: &mut ImageMetadata| {
             let thick_size = (!metadata.thin).then_some(size);
             if let Some(source) = source {
-                let target = CopyTarget { file, thick_size, may_reflink, reservation };
+                let target = CopyTarget { file, thick_size, full_copy_reason, reservation };
                 let is_reflink = copy_image(source, target)?;
                 if is_reflink {
                     metadata.mark_as_reflink_of(&source.image);

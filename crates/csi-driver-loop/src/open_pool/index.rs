@@ -528,6 +528,7 @@ impl ImageIndex {
             is_thick: kind == ImageKind::Volume && metadata.is_some_and(|metadata| !metadata.thin),
             size: entry.size,
             allocated: entry.allocated,
+            is_expansion: false,
         }
     }
 }

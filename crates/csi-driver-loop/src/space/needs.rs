@@ -21,6 +21,9 @@ pub(crate) struct Footprint {
     pub(crate) size: u64,
     /// The number of bytes that the image uses on the disk, including blocks that it shares.
     pub(crate) allocated: u64,
+    /// Whether this value describes only the bytes that a running expansion adds to a volume. Those
+    /// bytes do not count as another member of the family.
+    pub(crate) is_expansion: bool,
 }
 
 /// The condition under which overwriting the data of an image needs new disk blocks.
@@ -46,7 +49,7 @@ pub(crate) fn total_need(images: &[Footprint]) -> u64 {
 pub(crate) fn need_per_image(images: &[Footprint]) -> impl Iterator<Item = u64> {
     let mut family_sizes = HashMap::<u64, usize>::new();
     for image in images {
-        *family_sizes.entry(image.family).or_default() += 1;
+        *family_sizes.entry(image.family).or_default() += usize::from(!image.is_expansion);
     }
     images.iter().map(move |image| {
         if !image.is_thick {
@@ -71,12 +74,15 @@ mod tests {
      {
         let thick = Footprint { is_thick: true, size: 100, allocated: 100, ..Footprint::default() };
         let snapshot = Footprint { is_thick: false, ..thick };
+        let expansion = Footprint { is_expansion: true, size: 20, allocated: 20, ..thick };
         let thick_with = |copy_on_write| Footprint { copy_on_write, ..thick };
         for (name, images, expected) in [
             ("alone", vec![thick], 0),
             ("with holes", vec![Footprint { allocated: 70, ..thick }], 30),
             ("two snapshots", vec![thick, snapshot, snapshot], 100),
             ("another family", vec![thick, Footprint { family: 1, ..snapshot }], 0),
+            ("expanded alone", vec![thick, expansion], 0),
+            ("expanded with a snapshot", vec![thick, expansion, snapshot], 120),
             ("cloned", vec![thick, thick], 200),
             ("copied to ext4", vec![thick_with(CopyOnWrite::Never), snapshot], 0),
             ("on Btrfs without the attribute", vec![thick_with(CopyOnWrite::Always)], 100),

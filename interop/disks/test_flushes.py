@@ -1,0 +1,42 @@
+"""Counts the flushes that a database's commit causes on the pool's disk."""
+
+import os
+import statistics
+import time
+from pathlib import Path
+
+import pytest
+
+from disks.linux import MIB
+from disks.node import overwrite
+
+COMMITS, PAGE = 100, 8192
+
+
+@pytest.mark.parametrize("fs", ["ext4", "xfs"])
+def test_a_commit_in_a_volume_costs_about_twice_the_flushes(node, fs):
+    node.pools["default"] = "mnt/disk"
+    disk = node.add_disk("mnt/disk", fs)
+    node.start()
+    files = [disk.path / "log", node.client.mount(node.create(size=64 * MIB))]
+    for mode in ("overwrite", "append"):
+        rounds = [[flushes_per_commit(disk, file, mode) for file in files] for _ in range(3)]
+        directory, volume = map(statistics.median, zip(*rounds, strict=True))
+        print(f"{fs} pool, {mode}: {directory:.1f} flushes in a directory, {volume:.1f} in a volume")
+        # With less than one flush, a power cut could lose a commit.
+        assert 1 <= volume <= 2.5 * directory
+
+
+def flushes_per_commit(disk, file, mode):
+    def flushes():
+        return int(Path("/sys/block", Path(disk.device).name, "stat").read_text().split()[15])
+
+    overwrite(file, MIB)
+    before = flushes()
+    with file.open("ab" if mode == "append" else "r+b", buffering=0) as log:
+        for _ in range(COMMITS):
+            log.write(b"x" * PAGE)
+            os.fdatasync(log.fileno())
+            # The disk is in memory. Commits within one clock tick would share the update of the image's time.
+            time.sleep(0.01)
+    return (flushes() - before) / COMMITS
