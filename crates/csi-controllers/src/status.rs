@@ -69,6 +69,9 @@
 //! has a sidecar, and has the driver's name or the image of that DaemonSet.
 //! [`Driver::workload_failures`] says why the pods of these workloads do not run.
 //!
+//! A rollout cannot finish if a pod has been unschedulable for a minute or unready for ten minutes,
+//! or if a Deployment is paused or has exceeded its `progressDeadlineSeconds`.
+//!
 //! # Leases
 //!
 //! Any user can create a Lease with the name of a driver's Lease. So only the Leases in these
@@ -110,9 +113,13 @@
 //!
 //! A VolumeSnapshot whose deletion waits for the snapshot-controller is not shown. A failing
 //! NodeUnstageVolume is shown only when a pod on another node needs the volume.
+//!
+//! Nothing watches the mounts of running containers. A dead mount is shown only after a container
+//! has failed to restart, and while the event about that failure exists.
 
 mod common_fields;
 mod consumer_pods;
+mod container_errors;
 mod driver_pods;
 mod driver_workloads;
 mod events;

@@ -1,5 +1,6 @@
 //! Tests `status` against a fake API server that serves fixed objects.
 
+mod dead_mounts;
 mod driver_pods;
 mod outages;
 mod rolling_updates;

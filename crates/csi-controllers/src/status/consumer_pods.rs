@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
+use super::container_errors::{MentionedVolume, mentioned_volume};
 use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
@@ -48,6 +49,17 @@ pub(super) struct ConsumerPod {
     /// Events from before that time are out of date.
     restarted_at: Option<Timestamp>,
     pub(super) volumes: Vec<PodVolumeSource>,
+    pub(super) unusable_mounts: Vec<UnusableMount>,
+}
+
+/// A volume that the kubelet has mounted, but with which a container cannot start.
+pub(super) struct UnusableMount {
+    /// The name of the PV or inline volume, or the `namespace/name` of the PVC.
+    volume: String,
+    /// The explanation for the status report, with the container's name and error.
+    reason: String,
+    /// The time since which the pod has not been ready.
+    since: Option<Timestamp>,
 }
 
 /// How far a pod is in mounting or unmounting its volumes.
@@ -118,13 +130,13 @@ struct EphemeralVolumeSource {
 }
 
 /// The template from which Kubernetes creates the PVC of a generic ephemeral volume.
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct PvcTemplate {
     pub(super) spec: PvcTemplateSpec,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct PvcTemplateSpec {
     pub(super) storage_class_name: Option<String>,
@@ -149,9 +161,11 @@ pub(super) struct ConsumerPodStatus {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct ContainerStatus {
+    name: String,
     state: ContainerState,
+    last_state: ContainerState,
 }
 
 #[derive(Default, Deserialize)]
@@ -159,6 +173,7 @@ struct ContainerStatus {
 struct ContainerState {
     waiting: Option<StatusCondition>,
     running: Option<IgnoredAny>,
+    terminated: Option<StatusCondition>,
 }
 
 impl PartialConsumerPod {
@@ -168,12 +183,13 @@ impl PartialConsumerPod {
         let StageWithTime { stage, since } = self.stage()?;
         let has_restarted = stage == PodStage::Mounting && self.status.phase == "Running";
         let restarted_at = if has_restarted { since } else { None };
+        let unusable_mounts = self.unusable_mounts();
 
         let Self { metadata, spec, .. } = self;
         let PartialMetadata { namespace, name, uid, .. } = metadata;
         let mut volumes = Vec::new();
         for volume in spec.volumes {
-            volumes.extend(volume.into_source(&namespace, &name));
+            volumes.extend(volume.source(&namespace, &name));
         }
         if volumes.is_empty() {
             return None;
@@ -187,7 +203,33 @@ impl PartialConsumerPod {
             since,
             restarted_at,
             volumes,
+            unusable_mounts,
         })
+    }
+
+    /// Returns the volumes that the errors of the pod's containers mention.
+    fn unusable_mounts(&self) -> Vec<UnusableMount> {
+        let ready = self.status.condition("ContainersReady");
+        let since = ready.and_then(|condition| condition.last_transition_time.0);
+        let unusable_mount = |container: &ContainerStatus| {
+            let error = container.start_error()?;
+            let volume = match mentioned_volume(error)? {
+                MentionedVolume::InPath(name) => name.to_owned(),
+                MentionedVolume::InPodSpec(name) => {
+                    let volume = self.spec.volumes.iter().find(|volume| volume.name == name)?;
+                    match volume.source(&self.metadata.namespace, &self.metadata.name)? {
+                        PodVolumeSource::Pvc(pvc) | PodVolumeSource::Ephemeral(pvc, _) => pvc,
+                        PodVolumeSource::Inline(volume) => volume.name,
+                    }
+                }
+            };
+            let reason = format!(
+                "container {} cannot start: {error}; if the mount is dead, recreate the pod",
+                container.name
+            );
+            Some(UnusableMount { volume, reason, since })
+        };
+        self.status.containers().filter_map(unusable_mount).collect()
     }
 
     /// Returns how far the pod is in mounting or unmounting its volumes, and since when. Returns
@@ -235,17 +277,17 @@ impl PartialConsumerPod {
 
 impl PodVolume {
     /// Returns the volume's source, or `None` for a kind of volume that no CSI driver provides.
-    fn into_source(self, namespace: &str, pod_name: &str) -> Option<PodVolumeSource> {
-        if let Some(pvc) = self.persistent_volume_claim {
+    fn source(&self, namespace: &str, pod_name: &str) -> Option<PodVolumeSource> {
+        if let Some(pvc) = &self.persistent_volume_claim {
             return Some(PodVolumeSource::Pvc(format!("{namespace}/{}", pvc.claim_name)));
         }
-        if let Some(csi) = self.csi {
-            let volume = DriverVolume { driver: csi.driver, name: self.name };
+        if let Some(csi) = &self.csi {
+            let volume = DriverVolume { driver: csi.driver.clone(), name: self.name.clone() };
             return Some(PodVolumeSource::Inline(volume));
         }
-        let ephemeral = self.ephemeral?;
+        let ephemeral = self.ephemeral.as_ref()?;
         let pvc_name = format!("{namespace}/{pod_name}-{}", self.name);
-        Some(PodVolumeSource::Ephemeral(pvc_name, ephemeral.volume_claim_template))
+        Some(PodVolumeSource::Ephemeral(pvc_name, ephemeral.volume_claim_template.clone()))
     }
 }
 
@@ -261,6 +303,18 @@ impl ConsumerPodStatus {
 }
 
 impl ContainerStatus {
+    /// Returns the error with which the kubelet or the runtime fails to start the container.
+    fn start_error(&self) -> Option<&str> {
+        let exit = match &self.state.waiting {
+            Some(waiting) if waiting.reason != "CrashLoopBackOff" => return Some(&waiting.message),
+            Some(_) => self.last_state.terminated.as_ref()?,
+            None => self.state.terminated.as_ref()?,
+        };
+        // With any other reason, the message comes from the application.
+        matches!(exit.reason.as_str(), "StartError" | "ContainerCannotRun")
+            .then_some(exit.message.as_str())
+    }
+
     fn is_being_created(&self) -> bool {
         let reason = self.state.waiting.as_ref().map(|waiting| waiting.reason.as_str());
         matches!(reason, Some("ContainerCreating" | "PodInitializing"))
@@ -358,6 +412,15 @@ impl ConsumerPod {
                 the pod; see the kubelet's log";
             let wait = self.new_wait(&volume.driver, Operation::Unmount, display_name);
             return Some(wait.since(self.since).with_reason(StuckAfter::OneMinute, reason));
+        }
+        if self.stage == PodStage::Mounted {
+            let mut mounts = self.unusable_mounts.iter();
+            let mount =
+                mounts.find(|mount| mount.volume == volume.name || mount.volume == display_name)?;
+            let wait = self.new_wait(&volume.driver, Operation::Mount, display_name);
+            return Some(
+                wait.since(mount.since).with_reason(StuckAfter::Immediately, &mount.reason),
+            );
         }
         if self.stage != PodStage::Mounting {
             return None;

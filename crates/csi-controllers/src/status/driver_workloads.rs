@@ -37,6 +37,11 @@ pub(super) struct DriverWorkload {
     /// The message of a Deployment's `ReplicaFailure` condition, which says why the Deployment
     /// cannot create pods.
     pub(super) replica_failure: Option<String>,
+    /// The message of a Deployment's `Progressing` condition, if the Deployment is paused or has
+    /// exceeded its progress deadline.
+    pub(super) stalled_rollout: Option<String>,
+    /// Whether the workload replaces its outdated pods only after a user has deleted them.
+    pub(super) is_updated_on_delete: bool,
 }
 
 /// The numbers of desired, existing, ready and updated pods of a workload.
@@ -74,8 +79,9 @@ struct PodVolumesSpec {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct WorkloadSpec {
+    update_strategy: Value,
     replicas: Option<u64>,
     selector: Value,
     template: Value,
@@ -239,6 +245,11 @@ impl PodCounts {
     pub(super) fn is_rollout_complete(&self) -> bool {
         self.ready >= self.desired.max(self.existing) && self.updated >= self.desired
     }
+
+    /// Returns whether pods of an earlier pod template still exist.
+    pub(super) fn has_outdated_pods(&self) -> bool {
+        self.existing > self.updated
+    }
 }
 
 /// Returns the namespaces of the CSI node plugin pods on a node. The set is empty if the pods
@@ -338,6 +349,14 @@ async fn read_workloads(
             ready: status.ready_replicas,
             updated: status.updated_replicas,
         };
+        let stalled_rollout = status
+            .conditions
+            .iter()
+            .find(|condition| {
+                ["ProgressDeadlineExceeded", "DeploymentPaused"]
+                    .contains(&condition.reason.as_str())
+            })
+            .map(|condition| condition.message.clone());
         let replica_failure = status
             .conditions
             .into_iter()
@@ -351,6 +370,8 @@ async fn read_workloads(
             pod_spec,
             counts,
             replica_failure,
+            stalled_rollout,
+            is_updated_on_delete: spec.update_strategy["type"] == "OnDelete",
         });
     };
     reader.for_each_object(list, add_workload).await?;

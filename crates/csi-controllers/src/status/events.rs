@@ -6,6 +6,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 
 use super::common_fields::{LenientTime, PartialMetadata, is_within_a_minute, seconds_between};
+use super::container_errors::mentioned_volume;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError};
 use crate::api::event_cause::{self, FailureCause};
 
@@ -197,6 +198,9 @@ impl EventsByUid {
 /// Returns the pods, as `namespace/name`, that failed to mount a volume in the last ten minutes.
 /// Failures for service account tokens, Secrets and ConfigMaps are ignored, because these volumes
 /// need no CSI driver.
+///
+/// The result also has the pods with a container that could not start because of a volume. The age
+/// of that event does not matter, because the pod's status shows whether the failure continues.
 pub(super) async fn pods_with_mount_failures(
     reader: &ClusterReader,
 ) -> Result<BTreeSet<String>, ReadError> {
@@ -216,7 +220,9 @@ pub(super) async fn pods_with_mount_failures(
         let is_allowed =
             |character: char| character.is_ascii_alphanumeric() || "-.".contains(character);
         let is_valid_name = !name.is_empty() && name.chars().all(is_allowed);
-        if is_mount_failure && is_current && is_valid_name && !is_builtin_volume {
+        let cannot_mount = is_mount_failure && is_current && !is_builtin_volume;
+        let cannot_start = event.reason == "Failed" && mentioned_volume(&event.message).is_some();
+        if is_valid_name && (cannot_mount || cannot_start) {
             pods.insert(format!("{}/{name}", event.metadata.namespace));
         }
     };

@@ -40,7 +40,7 @@ pub(super) struct PvcOnNode<'a> {
 }
 
 /// Returns the pods that ran before, and now fail to remount their volumes, for example after a
-/// reboot of their node.
+/// reboot of their node. Pods with a container that cannot restart on a dead mount count too.
 ///
 /// The phase of these pods stays Running, so only their events reveal them. `known_pods` are the
 /// pods that the caller has already read, and are not returned again.
@@ -59,8 +59,9 @@ pub(super) async fn find_remounting_pods(
     }
     let mut pods = Vec::new();
     let add_pod = |pod: ConsumerPod| {
+        let needs_mount = pod.stage == PodStage::Mounting || !pod.unusable_mounts.is_empty();
         // Removing the name skips a pod that is listed twice.
-        if pod.stage == PodStage::Mounting && failing_pods.remove(&pod.name) {
+        if needs_mount && failing_pods.remove(&pod.name) {
             pods.push(pod);
         }
     };

@@ -130,6 +130,9 @@ pub enum Operation {
     /// A successful mount causes no event. So a volume is assumed to be mounted, and is not stuck,
     /// if its errors ended more than five minutes before the latest error of the pod's other
     /// volumes.
+    ///
+    /// This variant is also used if a container cannot start because of a volume that the kubelet
+    /// has already mounted, such as a dead FUSE mount. That wait is stuck at once.
     Mount,
     /// A deleted pod whose containers have terminated waits for NodeUnpublishVolume. The wait
     /// starts at the end of the pod's grace period.

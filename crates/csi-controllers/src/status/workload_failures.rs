@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::common_fields::{PartialObject, StatusCondition, is_within_a_minute};
+use super::common_fields::{PartialObject, StatusCondition, is_within_a_minute, seconds_between};
 use super::driver_workloads::DriverWorkload;
 use super::events::latest_warning;
 use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata};
@@ -17,6 +17,9 @@ use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata
 /// The largest number of different pod statuses, such as `CrashLoopBackOff`, for which the report
 /// explains the cause, per DaemonSet, Deployment or StatefulSet.
 const MAX_EXPLAINED_STATUSES: usize = 8;
+/// How long a pod may be unready without an error before it counts as blocking a rollout. This is
+/// the default progress deadline of a Deployment.
+const ROLLOUT_STEP_SECONDS: i64 = 600;
 /// The reasons that the kubelet gives for a waiting container whose image it cannot get.
 const IMAGE_FAILURE_REASONS: [&str; 5] = [
     "ErrImagePull",
@@ -37,7 +40,7 @@ const SETUP_FAILURE_EVENT_REASONS: [&str; 2] = ["FailedMount", "FailedCreatePodS
 pub struct WorkloadFailure {
     /// The kind and name of the workload, such as `Deployment storage/csi-controller`.
     pub workload: String,
-    /// One affected pod as `namespace/name`, or `None` if the workload cannot create its pods.
+    /// One affected pod as `namespace/name`, or `None` if the failure is not that of a pod.
     pub pod: Option<String>,
     /// The number of the workload's pods that have the same status as [`pod`](Self::pod).
     pub pods: usize,
@@ -131,14 +134,15 @@ pub(super) async fn find_failures(
         return Ok(failures);
     }
     let workload_name = format!("{} {}", workload.kind, workload.metadata.full_name());
+    let failure_without_pod = |reason| WorkloadFailure {
+        workload: workload_name.clone(),
+        pod: None,
+        pods: 0,
+        crashing_container: None,
+        reason,
+    };
     if let Some(message) = pod_creation_error(reader, workload).await? {
-        failures.push(WorkloadFailure {
-            workload: workload_name.clone(),
-            pod: None,
-            pods: 0,
-            crashing_container: None,
-            reason: format!("cannot create its pods: {message}"),
-        });
+        failures.push(failure_without_pod(format!("cannot create its pods: {message}")));
     }
     for group in group_unready_pods(reader, workload).await? {
         let namespace = &workload.metadata.namespace;
@@ -147,6 +151,7 @@ pub(super) async fn find_failures(
         if failure.is_none() {
             failure = pod.failure_from_events(reader).await?;
         }
+        let failure = failure.or_else(|| pod.readiness_failure(workload, reader.now()));
         if let Some(PodFailure { crashing_container, reason }) = failure {
             failures.push(WorkloadFailure {
                 workload: workload_name.clone(),
@@ -156,6 +161,12 @@ pub(super) async fn find_failures(
                 reason,
             });
         }
+    }
+    if failures.is_empty()
+        && workload.counts.has_outdated_pods()
+        && let Some(message) = &workload.stalled_rollout
+    {
+        failures.push(failure_without_pod(format!("cannot finish its rollout: {message}")));
     }
     Ok(failures)
 }
@@ -255,11 +266,27 @@ impl PartialWorkloadPod {
         // A spare replica without a node does no harm.
         let is_spare_replica = workload.counts.ready > 0
             && workload.kind != "DaemonSet"
-            && workload.counts.updated >= workload.counts.desired;
+            && !workload.counts.has_outdated_pods();
         if is_new || is_spare_replica {
             return None;
         }
         let reason = format!("it cannot be scheduled: {}", unschedulable.message);
+        Some(PodFailure { crashing_container: None, reason })
+    }
+
+    /// Returns a failure if the pod has been unready for ten minutes, and outdated pods wait to be
+    /// replaced.
+    fn readiness_failure(&self, workload: &DriverWorkload, now: Timestamp) -> Option<PodFailure> {
+        if !workload.counts.has_outdated_pods() || workload.is_updated_on_delete {
+            return None;
+        }
+        let mut conditions = self.status.conditions.iter();
+        let ready = conditions.find(|condition| condition.r#type == "Ready")?;
+        let unready_seconds = seconds_between(ready.last_transition_time.0?, now);
+        if ready.is_true() || unready_seconds <= ROLLOUT_STEP_SECONDS {
+            return None;
+        }
+        let reason = format!("it stays unready, so the rollout cannot finish: {}", ready.message);
         Some(PodFailure { crashing_container: None, reason })
     }
 

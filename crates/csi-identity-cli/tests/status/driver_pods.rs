@@ -160,3 +160,32 @@ fn status_command_ignores_a_copy_of_the_driver_daemon_set_in_a_tenant_namespace(
     cluster.add_event("fake", ["Warning", "FailedCreate", "violates PodSecurity"], NOW);
     cluster.run_status("").assert_exit(0, &[]);
 }
+
+#[test]
+fn an_unschedulable_pod_is_a_problem_in_a_rollout_but_not_as_a_spare_replica() {
+    let refusal = json!({"type": "PodScheduled", "reason": "Unschedulable"});
+    for (desired, existing, code) in [(1, 2, 1), (2, 3, 1), (2, 2, 0)] {
+        let mut cluster = cluster_with_unready_pod(&json!({"conditions": [refusal]}));
+        let deployment = cluster.last_mut("deployments");
+        deployment["spec"]["replicas"] = json!(desired);
+        deployment["status"] =
+            json!({"replicas": existing, "readyReplicas": 1, "updatedReplicas": desired});
+        cluster.run_status("").assert_exit(code, &[]);
+    }
+}
+
+#[test]
+fn a_rollout_that_stalls_without_an_error_is_a_problem() {
+    for (unready_since, progress, code, text) in [
+        (NOW, "ReplicaSetUpdated", 0, ""),
+        ("2020-01-01T00:00:00Z", "ReplicaSetUpdated", 1, "so the rollout cannot finish: probe"),
+        (NOW, "ProgressDeadlineExceeded", 1, "controller cannot finish its rollout: why"),
+        (NOW, "DeploymentPaused", 1, "controller cannot finish its rollout: why"),
+    ] {
+        let ready = json!({"type": "Ready", "status": "False", "message": "probe", "lastTransitionTime": unready_since});
+        let mut cluster = cluster_with_unready_pod(&json!({"conditions": [ready]}));
+        let conditions = json!([{"type": "Progressing", "reason": progress, "message": "why"}]);
+        cluster.last_mut("deployments")["status"] = json!({"replicas": 2, "readyReplicas": 1, "updatedReplicas": 1, "conditions": conditions});
+        cluster.run_status("").assert_exit(code, &[text]);
+    }
+}

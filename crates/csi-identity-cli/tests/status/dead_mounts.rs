@@ -1,0 +1,39 @@
+//! Tests what `status` reports if a container cannot start with a mounted volume.
+
+use serde_json::json;
+
+use super::{EARLIER, FakeCluster};
+
+const DEAD: &str = "stat /k/pods/web/volumes/kubernetes.io~csi/pv-data/mount: not connected";
+const SUB_PATH: &str = r#"failed to prepare subPath for volumeMount "data" of container "app""#;
+
+#[test]
+fn only_a_container_that_still_fails_because_of_its_volume_is_a_problem() {
+    let waiting = |reason: &str, message: &str| json!({"state": {"waiting": {"reason": reason, "message": message}}});
+    let crashing = |reason: &str| {
+        let mut status = waiting("CrashLoopBackOff", "back-off");
+        status["lastState"] = json!({"terminated": {"reason": reason, "message": DEAD}});
+        status
+    };
+    for (mut container, event, code) in [
+        (waiting("CreateContainerError", DEAD), DEAD, 1),
+        (waiting("CreateContainerConfigError", SUB_PATH), SUB_PATH, 1),
+        (crashing("StartError"), DEAD, 1),
+        (crashing("Error"), DEAD, 0),
+        (waiting("CreateContainerError", "no command specified"), DEAD, 0),
+        (waiting("CreateContainerError", &DEAD.replace("pv-data", "pv-data-2")), DEAD, 0),
+        (waiting("CreateContainerConfigError", &SUB_PATH.replace("data", "config")), SUB_PATH, 0),
+        (json!({"state": {"running": {}}}), DEAD, 0),
+    ] {
+        container["name"] = json!("app");
+        for phase in ["Running", "Pending"] {
+            let mut cluster = FakeCluster::with_nodes(&["a"]);
+            cluster.add_bound_pvc("data");
+            cluster.add_pod("data", Some("a"))["status"] =
+                json!({"phase": phase, "containerStatuses": [container]});
+            cluster.add_event("web", ["Warning", "Failed", event], EARLIER);
+            let problem = ["shop/data of pod shop/web", "container app cannot start", event];
+            cluster.run_status("").assert_exit(code, if code == 1 { &problem } else { &[] });
+        }
+    }
+}
