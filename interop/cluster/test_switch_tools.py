@@ -80,8 +80,16 @@ def test_kustomize_patches_follow_the_values_but_not_another_sidecar_version(aft
     user.run(f"{RENDER} --set leaderElection=true >chart.yaml; kubectl kustomize . | {APPLY}")
     expect_controllers(True, "switched")
     assert "--leader-election=true" in template()["containers"][-1]["args"]
-    upgraded = user.run("sed -i s/v6.4.1/v6.5.0/ chart.yaml; kubectl kustomize .", fails=True)
-    assert "testing value" in upgraded
+    remedy = "run-csi-identity-switch-again"
+    for change, error in [
+        ("s/v6.4.1/v6.5.0/", remedy),
+        ("s/name: driver/name: plugin/", remedy),
+        ("s/args: .--csi-address=.(/command: [sidecar, --csi-address=$(/", remedy),
+        ("s/serviceAccountName: controller/serviceAccountName: other/", remedy),
+        ("s/create, patch, delete/create, delete/", remedy),
+        ("s/{name: controller}/{name: renamed}/", "failed to find unique target"),
+    ]:
+        assert error in user.run(f"{RENDER} | sed '{change}' >chart.yaml; kubectl kustomize .", fails=True)
 
 
 def test_preview_of_running_pods_names_the_missing_permissions(afterwards):

@@ -128,6 +128,7 @@ impl SwitchCommand {
 fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow::Result<Config> {
     let ConfigFile { mut settings, bytes, .. } = ConfigFile::read(path)?;
     let mut config = Config::default();
+    config.path = Some(path.display().to_string());
     config.publishes_identity = settings.publish_identity;
     config.removes_taint = settings.startup_taint.is_some();
     config.files.insert("config.yaml".to_owned(), text_file::decode(bytes)?);

@@ -13,6 +13,7 @@
 
 mod api_versions;
 mod config;
+mod contradictions;
 mod documents;
 mod in_tree;
 mod kustomize;
@@ -30,6 +31,7 @@ use std::{io, ptr};
 use serde_json::Value;
 
 pub use self::config::Config;
+use self::contradictions::find_contradictions;
 pub use self::documents::Documents;
 use self::in_tree::in_tree_volume_risk;
 use self::metrics::MetricsPorts;
@@ -159,7 +161,7 @@ pub fn switch(
         Format::Kustomize => {
             let has_added_objects = !added_objects.is_empty();
             let component =
-                kustomize::build_component(&old_objects, &new_objects, has_added_objects)?;
+                kustomize::build_component(&old_objects, &new_objects, has_added_objects, options)?;
             documents.replace_all(component, added_objects)?;
         }
     }
@@ -220,7 +222,7 @@ fn check_options(
             ));
         }
     }
-    let mut notes = Vec::new();
+    let mut notes = find_contradictions(installation, options);
     for job in options.versions.keys() {
         if !all_sidecars().any(|(_, sidecar)| sidecar.has_job(*job)) {
             notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));

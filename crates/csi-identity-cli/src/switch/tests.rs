@@ -9,6 +9,7 @@
 mod compatibility;
 mod kustomize;
 mod metrics;
+mod summary;
 
 use clap::Parser;
 use proptest::prelude::*;

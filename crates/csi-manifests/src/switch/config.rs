@@ -24,6 +24,8 @@ const CONFIG_VOLUME: &str = "csi-identity-config";
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Config {
+    /// The path of the file, for the command in the comments of kustomize patches.
+    pub path: Option<String>,
     /// The content of `config.yaml` and of the files that it refers to, by file name.
     pub files: BTreeMap<String, String>,
     /// Whether the configuration file turns on `publish_identity`, with which each node publishes

@@ -1,5 +1,7 @@
 //! Finds the drivers that may manage migrated in-tree volumes that our controllers do not support.
 
+use serde_json::Value;
+
 use crate::installation::Installation;
 use crate::objects::{name, text};
 use crate::workload::Workload;
@@ -16,6 +18,26 @@ const UNSUPPORTED_DRIVERS: [&str; 4] = [
 /// csi-identity does not support.
 const UNSUPPORTED_DRIVER_WORDS: [&str; 5] =
     ["azurefile", "azure-file", "cinder", "portworx", "vsphere"];
+/// The provisioners of the in-tree plugins whose migration csi-identity does not support.
+const UNSUPPORTED_PROVISIONERS: [&str; 4] = [
+    "kubernetes.io/azure-file",
+    "kubernetes.io/cinder",
+    "kubernetes.io/portworx-volume",
+    "kubernetes.io/vsphere-volume",
+];
+/// The fields in a PV's `spec` for the in-tree plugins whose migration csi-identity does not support.
+const UNSUPPORTED_SOURCES: [&str; 4] = ["azureFile", "cinder", "portworxVolume", "vsphereVolume"];
+
+/// Returns a PV or StorageClass of an in-tree plugin whose migration csi-identity does not support.
+pub(super) fn find_in_tree_object<'a>(installation: &Installation<'a>) -> Option<&'a Value> {
+    installation.objects.all.iter().find(|object| match text(&object["kind"]) {
+        "StorageClass" => UNSUPPORTED_PROVISIONERS.contains(&text(&object["provisioner"])),
+        "PersistentVolume" => {
+            UNSUPPORTED_SOURCES.iter().any(|source| object["spec"][source].is_object())
+        }
+        _ => false,
+    })
+}
 
 /// Returns a message if the driver of a workload may manage migrated in-tree volumes that
 /// csi-identity does not support.

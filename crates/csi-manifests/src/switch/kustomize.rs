@@ -2,22 +2,32 @@
 //!
 //! Each changed workload gets two patches:
 //!
-//! 1. A JSON patch only tests that the sidecars still have their names, and the images and commands
-//!    that we replace. After a change of the chart, the build then fails instead of giving the
-//!    containers wrong defaults or outdated flags.
-//! 2. A strategic merge patch sets the changed fields.
+//! 1. A JSON patch only tests the fields on which the changes rely. After a change of the chart, the
+//!    build then fails instead of giving the containers wrong defaults or outdated flags.
+//! 2. A strategic merge patch sets the changed fields. That patch has no `target`, because kustomize
+//!    skips a patch whose target is missing, but fails if the object that a patch names is missing.
+//!
+//! Each RBAC role of the workload gets a testing patch too, because the added roles have only the
+//! permissions that the existing roles lack.
 
+mod assumptions;
+
+use std::collections::BTreeSet;
 use std::io;
 
 use serde_json::{Map, Value, json};
 
+use self::assumptions::{role_tests, workload_tests};
+use super::Options;
 use super::documents::to_yaml;
-use super::pod::CONTAINER_LISTS;
-use crate::objects::{entries, kind_and_name, name, namespace};
+use super::permissions::index_lasting_objects;
+use crate::objects::{entries, name, namespace};
+use crate::rbac::AccountPermissions;
+use crate::workload::Workload;
 
 /// The first lines of the generated kustomize Component.
 const COMPONENT_HEADER: &str = "\
-# Generate this file again when a sidecar's image or command, or the list of containers changes.
+# Generate this file again after each change of the chart's version.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 ";
@@ -33,64 +43,109 @@ pub(super) fn build_component(
     old_objects: &[Value],
     new_objects: &[Value],
     has_added_objects: bool,
+    options: &Options,
 ) -> io::Result<String> {
+    // The comment is inside each patch, because users of Flux copy only the list of patches.
+    let comment = format!(
+        "# If this patch fails, pipe the unpatched manifests into this command again:\n# {}",
+        command_line(options)
+    );
+    let test_entry = |object: &Value, tests: String| {
+        let target = patch_target(object, old_objects);
+        format!("  - target: {target}\n    {}", patch_field(&format!("{comment}\n{tests}")))
+    };
+    let rbac_objects = index_lasting_objects(old_objects);
     let mut patches = String::new();
+    let mut role_entries = BTreeSet::new();
     for (old, new) in old_objects.iter().zip(new_objects) {
         if old == new {
             continue;
         }
-        let target = patch_target(old, old_objects);
-        for patch in [container_test_patch(old, new), strategic_merge_patch(old, new)] {
-            patches += &format!("  - target: {target}\n    patch: |\n");
-            for line in to_yaml(&patch)?.lines() {
-                patches += &format!("      {line}\n");
+        patches += &test_entry(old, workload_tests(old, new));
+        patches += &format!("  - {}", patch_field(&to_yaml(&strategic_merge_patch(old, new))?));
+
+        let workload = Workload::new(old);
+        let account_namespace = workload.namespace.or(options.namespace.as_deref());
+        let account =
+            AccountPermissions::new(&rbac_objects, workload.service_account(), account_namespace);
+        for role in account.bindings.iter().flat_map(|binding| rbac_objects.roles_of(binding)) {
+            if !entries(&role["rules"]).is_empty() {
+                role_entries.insert(test_entry(role, role_tests(role)));
             }
         }
     }
+    patches.extend(role_entries);
     let resources = if has_added_objects { RESOURCES_SECTION } else { "" };
     let empty_list = if patches.is_empty() { " []" } else { "" };
     Ok(format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n{patches}"))
 }
 
-/// Returns the `target` with which a kustomize patch selects a workload, as YAML on one line.
+/// Formats a text as the field `patch` of an entry in the list `patches`.
+fn patch_field(patch: &str) -> String {
+    let lines: Vec<_> = patch.lines().collect();
+    format!("patch: |\n      {}\n", lines.join("\n      "))
+}
+
+/// Returns the shell command that generates patches with these options.
+fn command_line(options: &Options) -> String {
+    // All fields are named, so that a new option cannot be forgotten here.
+    let Options {
+        image,
+        nodes,
+        config,
+        namespace,
+        versions,
+        keep,
+        no_in_tree_volumes,
+        kube_version,
+        metrics_port,
+        format: _,
+    } = options;
+    let mut flags = vec![format!("--image={image}")];
+    flags.extend(namespace.iter().map(|namespace| format!("--namespace={namespace}")));
+    if *nodes {
+        flags.push("--nodes".to_owned());
+    }
+    if let Some(config) = config {
+        flags.push(format!("--config={}", config.path.as_deref().unwrap_or("config.yaml")));
+    }
+    for (job, (major, minor, patch)) in versions {
+        flags.push(format!("--sidecar-version={}=v{major}.{minor}.{patch}", job.binary()));
+    }
+    flags.extend(keep.iter().map(|name| format!("--keep={name}")));
+    if *no_in_tree_volumes {
+        flags.push("--no-in-tree-volumes".to_owned());
+    }
+    flags.extend(kube_version.map(|(major, minor, _)| format!("--kube-version={major}.{minor}")));
+    flags.extend(metrics_port.map(|port| format!("--metrics-port={port}")));
+    let flags: Vec<_> = flags.iter().map(|flag| quote_for_shell(flag)).collect();
+    format!("csi-identity switch --format=kustomize {}", flags.join(" "))
+}
+
+/// Quotes a word if a shell needs that. Control characters are replaced, because a line break would
+/// end the comment that contains the word.
+fn quote_for_shell(word: &str) -> String {
+    if word.chars().all(|character| character.is_alphanumeric() || "-_=./:@".contains(character)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace(char::is_control, "?").replace('\'', r"'\''"))
+}
+
+/// Returns the `target` with which a kustomize patch selects an object, as YAML on one line.
 ///
-/// The target has a namespace only if another object has the same kind and name, because kustomize
-/// may set the namespace after it has applied the patches.
-fn patch_target(workload: &Value, all_objects: &[Value]) -> String {
+/// The target has a namespace only if another object has the same kind and name.
+fn patch_target(object: &Value, all_objects: &[Value]) -> String {
     // kustomize reads the name as a regular expression, so each dot is escaped.
-    let name_pattern = json!(name(workload).replace('.', "[.]"));
-    let mut fields = format!("kind: {}, name: {name_pattern}", workload["kind"]);
-    let objects_with_name =
-        all_objects.iter().filter(|object| kind_and_name(object) == kind_and_name(workload));
+    let name_pattern = json!(name(object).replace('.', "[.]"));
+    let mut fields = format!("kind: {}, name: {name_pattern}", object["kind"]);
+    let objects_with_name = all_objects
+        .iter()
+        .filter(|other| other["kind"] == object["kind"] && name(other) == name(object));
     let is_ambiguous = objects_with_name.count() > 1;
-    if is_ambiguous && let Some(namespace) = namespace(workload) {
+    if is_ambiguous && let Some(namespace) = namespace(object) {
         fields += &format!(", namespace: {}", json!(namespace));
     }
     format!("{{{fields}}}")
-}
-
-/// Returns a JSON patch that only tests that each changed container of a workload still has its old
-/// position, name, image and command.
-fn container_test_patch(old_workload: &Value, new_workload: &Value) -> Value {
-    let pod_path = if old_workload["kind"] == "Pod" { "/spec" } else { "/spec/template/spec" };
-    let mut tests = Vec::new();
-    for list in CONTAINER_LISTS {
-        let list_path = format!("{pod_path}/{list}");
-        let old_containers = old_workload.pointer(&list_path).map(entries).unwrap_or_default();
-        let new_containers = new_workload.pointer(&list_path).map(entries).unwrap_or_default();
-        for (index, (old, new)) in old_containers.iter().zip(new_containers).enumerate() {
-            if old == new {
-                continue;
-            }
-            for field in ["image", "name", "command"] {
-                if let Some(value) = old.get(field) {
-                    let path = format!("{list_path}/{index}/{field}");
-                    tests.push(json!({"op": "test", "path": path, "value": value}));
-                }
-            }
-        }
-    }
-    tests.into()
 }
 
 /// Returns the strategic merge patch that turns the workload `old` into the workload `new`.
@@ -98,6 +153,9 @@ fn strategic_merge_patch(old: &Value, new: &Value) -> Value {
     let mut patch = json!({"apiVersion": old["apiVersion"], "kind": old["kind"]});
     patch["metadata"] = changed_fields(&old["metadata"], &new["metadata"]).into();
     patch["metadata"]["name"] = name(old).into();
+    if let Some(namespace) = namespace(old) {
+        patch["metadata"]["namespace"] = namespace.into();
+    }
     patch["spec"] = changed_fields(&old["spec"], &new["spec"]).into();
     patch
 }

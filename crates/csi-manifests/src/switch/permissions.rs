@@ -222,7 +222,10 @@ impl<'a> PermissionCheck<'a> {
 ///
 /// The subjects of role bindings show this namespace, because a ClusterRoleBinding must state the
 /// namespace of each service account. The workload's own service account is tried first.
-fn release_namespace<'a>(objects: &'a [Value], workload: &Workload<'_>) -> Result<&'a str, String> {
+pub(super) fn release_namespace<'a>(
+    objects: &'a [Value],
+    workload: &Workload<'_>,
+) -> Result<&'a str, String> {
     let account = workload.service_account();
     if let Some(namespace) = namespace_in_bindings(objects, &[account]) {
         return Ok(namespace);

@@ -48,6 +48,7 @@ impl<'a> PodSwitcher<'a> {
         let Self { installation, workload, options, .. } = self;
         if let Some(reason) = reason_to_skip_workload(installation, workload, options) {
             notes.unchanged.push(format!("stays: {reason}"));
+            note_upstream_controllers(workload, notes);
             return Ok(None);
         }
         let replacements = self.build_replacements(notes)?;
@@ -274,6 +275,24 @@ fn is_node_pod(workload: &Workload<'_>) -> bool {
     workload.object["kind"] == "DaemonSet"
         || owners.iter().any(|owner| owner["kind"] == "DaemonSet")
         || workload.containers_with_job(Job::Registrar).next().is_some()
+}
+
+/// Adds a message that names the upstream controllers of a workload that stays unchanged. Users
+/// would not look for a provisioner in the node pods.
+fn note_upstream_controllers(workload: &Workload<'_>, notes: &mut WorkloadNotes) {
+    use Implementation::{Unsupported, Unversioned, Upstream};
+    for (container, sidecar) in workload.sidecars() {
+        if matches!(sidecar.origin, Upstream(_) | Unversioned | Unsupported)
+            && let Some(job) = sidecar.jobs.first()
+            && job.is_controller()
+        {
+            notes.unchanged.push(format!(
+                "{} stays the upstream {}, so its failures raise no alert",
+                container.name,
+                job.binary()
+            ));
+        }
+    }
 }
 
 /// Adds instructions for the user about a workload whose manifest comes from `kubectl get`.

@@ -84,7 +84,7 @@ pub(super) fn to_arguments(defaults: &[FlagDefault]) -> Vec<String> {
 ///
 /// For a csi-identity image, the result is the newest known sidecar version, because csi-identity
 /// has the defaults of that version.
-fn version_from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Version> {
+pub(super) fn version_from_tag(container: &Container<'_>, sidecar: &Sidecar) -> Option<Version> {
     let image = container.image;
     let (_, newest) = sidecar.jobs[0].known_versions();
     match sidecar.origin {
