@@ -31,6 +31,7 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
     preview = user.follow(">/dev/null")
     stays = "stays: node pods change only with --nodes"
     assert stays in preview and ("without Leases" in preview) != has_leases
+    user.follow("csi-identity status", fails=True)
     with new_claims():
         # Helm 3 shows the messages of a post-renderer only after an error.
         assert stays in user.follow("helm upgrade") or helm == 3
@@ -41,6 +42,8 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
         # Group snapshots are optional, and the chart does not allow them.
         assert not [line for line in log.splitlines() if "forbidden" in line and "groupsnapshot" not in line]
         user.follow("csi-identity status")
+        user.environment["APP_FILE"] = "/data/missing"
+        user.follow("csi-identity status", fails=True)
         user.follow("helm rollback")
         expect_controllers(False, "restored")
 

@@ -30,6 +30,10 @@ class User:
             "VERSION": "1.0.0",
             "REVISION": "1",
             "IMAGE": IMAGE,
+            "WORKLOAD": "Deployment/controller",
+            "APP_NAMESPACE": "default",
+            "APP_POD": "writer",
+            "APP_FILE": "/data/count",
         }
         self.directory = ROOT / "deploy"
         if helm == 4 and "csi-identity" not in self.run("helm plugin list"):
