@@ -8,11 +8,23 @@ spec:
   groups:
     - name: csi-driver
       rules:
+        # Only these methods keep pods from starting.
         - alert: CSIStorageOutage
-          expr: csi_controller_outage_objects{job=~".+"} > 0
+          expr: csi_controller_outage_objects{job=~".+", method=~"CreateVolume|Controller(Publish|Unpublish)Volume"} > 0
           for: 5m
           labels:
             severity: critical
+          annotations:
+            summary: Calls to a CSI driver keep failing or hanging.
+            description: >-
+              No {{ $labels.method }} of {{ $labels.job }} on {{ or $labels.node $labels.instance }} succeeds.
+              `csi-identity status` shows the error.
+
+        - alert: CSIStorageOutage
+          expr: csi_controller_outage_objects{job=~".+", method!~"CreateVolume|Controller(Publish|Unpublish)Volume"} > 0
+          for: 5m
+          labels:
+            severity: warning
           annotations:
             summary: Calls to a CSI driver keep failing or hanging.
             description: >-
@@ -31,25 +43,31 @@ spec:
               No replica of {{ $labels.container }} in {{ $labels.job }} is working. `csi-identity status` shows the
               reason, and the container whose log to read.
 
-        # The kubelet's own metric covers every driver. It has no namespaces, so one team's mistake looks like an
-        # outage. A hanging mount is retried after about four minutes.
+        # The kubelet's own metric covers every driver, also one that it cannot reach. It has no namespaces, so one
+        # team's mistake looks like an outage. A hanging mount is retried after about four minutes.
+        # A few failures are normal while many pods come and go. Successful mounts alone do not show that, because they
+        # include the constant remounts of `requiresRepublish`. So the unmounts must outnumber the failures too.
         - alert: CSIMountsFailing
-          expr: >-
-            sum by (driver_name, instance, node, method_name) (increase(csi_operations_seconds_count{
-              driver_name=~".+", method_name=~".*/Node(Stage|Publish)Volume", grpc_status_code!="OK"}[6m])) > 0
-            unless
-            sum by (driver_name, instance, node, method_name) (increase(csi_operations_seconds_count{
-              driver_name=~".+", grpc_status_code="OK"}[6m]))
-            > sum by (driver_name, instance, node, method_name) (increase(csi_operations_seconds_count{
-              driver_name=~".+", grpc_status_code!="OK"}[6m]))
+          expr: |-
+            label_replace(
+              sum by (volume_plugin, instance, node) (increase(storage_operation_duration_seconds_count{
+                volume_plugin=~"kubernetes.io/csi:.+", operation_name=~"volume_mount|map_volume", status=~"fail.*"}[6m])) > 0
+            unless (
+              sum by (volume_plugin, instance, node) (increase(storage_operation_duration_seconds_count{
+                volume_plugin=~"kubernetes.io/csi:.+", operation_name=~"volume_mount|map_volume", status=~"fail.*"}[6m]))
+              < sum by (volume_plugin, instance, node) (increase(storage_operation_duration_seconds_count{
+                volume_plugin=~"kubernetes.io/csi:.+", operation_name=~"volume_mount|map_volume", status="success"}[6m]))
+              < sum by (volume_plugin, instance, node) (increase(storage_operation_duration_seconds_count{
+                volume_plugin=~"kubernetes.io/csi:.+", operation_name=~"volume_unmount|unmap_volume", status="success"}[6m]))
+            ), "driver_name", "$1", "volume_plugin", "[^:]+:(.+)")
           for: 10m
           labels:
             severity: warning
           annotations:
             summary: A CSI driver fails to mount volumes.
             description: >-
-              Most calls of {{ $labels.method_name }} to {{ $labels.driver_name }} on
-              {{ or $labels.node $labels.instance }} fail. `csi-identity status` shows the pods and the error.
+              The kubelet on {{ or $labels.node $labels.instance }} cannot mount volumes of {{ $labels.driver_name }}.
+              `csi-identity status` shows the pods and the error.
 
         # Needs kube-state-metrics. A CronJob that has never succeeded counts from its creation.
         - alert: CSICanaryFailing
@@ -134,7 +152,7 @@ spec:
             summary: Prometheus has no metrics from a CSI driver.
             description: >-
               Prometheus scrapes no pod of the driver, so no other alert about the driver can fire. Check that the pods
-              are running, and that Prometheus selects their PodMonitor.
+              are running, and that Prometheus selects their PodMonitor. After a rollback, delete these rules.
 
         - alert: CSIDriverCallStuck
           expr: csi_driver_stuck_calls{job=~".+"} > 0

@@ -17,7 +17,7 @@ from harness.workloads import start_pod
 
 pytestmark = pytest.mark.usefixtures("viewer")
 
-OPERATOR = "/apis/monitoring.coreos.com/v1/namespaces/default"
+OPERATOR = "/apis/monitoring.coreos.com/v1/namespaces/monitoring"
 TEAMS = ["shop", "blog", "wiki", "mail"]
 ABORTED = 10
 
@@ -29,8 +29,10 @@ def watched_driver(afterwards):
     user.follow("helm upgrade", "--post-renderer-args --metrics-port=9850")
     expect_controllers(True, "first")
     prometheus.define_resources(afterwards)
-    kubectl(f"apply -f {ROOT}/deploy/monitoring")
-    prometheus.start(afterwards, api(f"{OPERATOR}/prometheusrules/csi-identity")["spec"], scrape_config())
+    kubectl("create namespace monitoring")
+    afterwards.callback(kubectl, "delete namespace monitoring --timeout=120s")
+    kubectl(f"apply -n monitoring -f {ROOT}/deploy/monitoring")
+    server = prometheus.start(afterwards, api(f"{OPERATOR}/prometheusrules/csi-identity")["spec"], scrape_config())
     until("four controllers lead", lambda: len(query("leader_election_master_status == 1")) == 4, 90)
     assert len(query(f'up{{job="{scripted.NAME}"}}')) == 4
     for team in TEAMS:
@@ -39,10 +41,12 @@ def watched_driver(afterwards):
     (scripted.DIR / "answers").mkdir(exist_ok=True)
     afterwards.callback(lambda: [answer.unlink() for answer in scripted.DIR.glob("answers/*")])
     kubectl("""patch storageclass scripted --patch '{"allowVolumeExpansion": true}'""")
+    return user, server
 
 
 @pytest.mark.timeout(1500)
-def test_single_objects_do_not_page_but_an_outage_and_failing_mounts_fire(watched_driver):
+def test_single_objects_do_not_page_but_an_outage_and_a_missing_node_plugin_fire(watched_driver):
+    user, server = watched_driver
     for team in TEAMS[1:]:
         create_claim(team, "data")
         kubectl(f"wait pvc/data --namespace={team} --for=jsonpath={{.status.phase}}=Bound --timeout=60s")
@@ -66,20 +70,36 @@ def test_single_objects_do_not_page_but_an_outage_and_failing_mounts_fire(watche
     kubectl("delete pod first")
     start_pod("first")
     began = time.monotonic()
+    until("the driver's errors count", lambda: "CSIMountsFailing" in alerts(), 90)
+    # Those errors alone would keep the alert pending for six minutes, and it needs ten.
+    select_nodes({"missing": "label"})
+    until("the node pod is gone", lambda: not pods("node"), 60)
     for name in ("CSIStorageOutage", "CSIMountsFailing"):
         until(name, lambda name=name: alerts().get(name, {}).get("state") == "firing", 720)
         print(f"\n{name} fires after {time.monotonic() - began:.0f} s: {alerts()[name]['annotations']['description']}")
     assert critical_alerts() == {"CSIStorageOutage"}
     report = status.status(scripted.NAME).stdout
     assert "outage: CreateVolume" in report and "waits for mounting" in report, report
-    # A restart ends the backoffs of five minutes, which would delay the cleanup.
+    assert "not found in the list of registered CSI drivers" in report, report
+
     for answer in scripted.DIR.glob("answers/*"):
         answer.unlink()
-    kubectl("delete pod --namespace=storage --selector=app=controller")
+    select_nodes(None)
+    user.follow("helm rollback")
+    until("the rules would page after the rollback", lambda: "CSIDriverAbsent" in critical_alerts(), 120)
+    user.directory = ROOT / "deploy"
+    user.follow("-f monitoring")
+    prometheus.reload_rules(server)
+    until("no alert is pending or firing", lambda: not alerts(), 30)
+
+
+def select_nodes(labels):
+    patch = {"spec": {"template": {"spec": {"nodeSelector": labels}}}}
+    kubectl(f"patch daemonset node --namespace=storage --patch '{json.dumps(patch)}'")
 
 
 def critical_alerts():
-    return {name for name, alert in alerts().items() if alert["labels"]["severity"] == "critical"}
+    return {series["metric"]["alertname"] for series in query('ALERTS{severity="critical"}')}
 
 
 def fail(call, code):
@@ -110,7 +130,7 @@ def scrape_config():
             }
             targets.append({"targets": [f"{pod['status']['podIP']}:{port['containerPort']}"], "labels": labels})
     return {
-        "job_name": "default/csi-identity",
+        "job_name": "monitoring/csi-identity",
         "scrape_interval": endpoint["interval"],
         "static_configs": targets,
         "relabel_configs": prometheus.relabel_configs(endpoint),

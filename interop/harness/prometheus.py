@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import signal
+import subprocess
 from contextlib import ExitStack, suppress
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
@@ -33,7 +35,7 @@ def define_resources(afterwards: ExitStack) -> None:
     kubectl("wait --for=condition=Established crd --all --timeout=60s")
 
 
-def start(afterwards: ExitStack, rules: Json, scrape_config: Json) -> None:
+def start(afterwards: ExitStack, rules: Json, scrape_config: Json) -> subprocess.Popen[str]:
     """Runs Prometheus until the end of the test."""
     FOLDER.mkdir()
     afterwards.callback(shutil.rmtree, FOLDER)
@@ -45,6 +47,15 @@ def start(afterwards: ExitStack, rules: Json, scrape_config: Json) -> None:
     server = cluster.run("prometheus", *options, f"--web.listen-address={ADDRESS}", log="prometheus")
     afterwards.callback(cluster.terminate, server)
     until("Prometheus is ready", is_ready, 60)
+    return server
+
+
+def reload_rules(server: subprocess.Popen[str]) -> None:
+    """Gives Prometheus the rules of the cluster's PrometheusRules, as the operator does."""
+    objects = cluster.api("/apis/monitoring.coreos.com/v1/prometheusrules")["items"]
+    groups = [group for rules in objects for group in rules["spec"]["groups"]]
+    (FOLDER / "rules.yaml").write_text(json.dumps({"groups": groups}))
+    server.send_signal(signal.SIGHUP)
 
 
 def relabel_configs(endpoint: Json) -> list[Json]:

@@ -5,11 +5,12 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
-  - name: creations fail while deletions work
+  - name: failing creations are critical, failing snapshots are a warning, and deletions work
     interval: 1m
     input_series:
       - {series: 'csi_controller_outage_objects{job="disk", instance="a", method="CreateVolume"}', values: 0 1 2x9}
       - {series: 'csi_controller_outage_objects{job="disk", instance="a", method="DeleteVolume"}', values: 0 1 1 0x8}
+      - {series: 'csi_controller_outage_objects{job="disk", instance="a", method="CreateSnapshot"}', values: 3x10}
     alert_rule_test:
       - {alertname: CSIStorageOutage, eval_time: 3m}
       - alertname: CSIStorageOutage
@@ -19,6 +20,10 @@ tests:
             exp_annotations:
               summary: Calls to a CSI driver keep failing or hanging.
               description: No CreateVolume of disk on a succeeds. `csi-identity status` shows the error.
+          - exp_labels: {severity: warning, job: disk, instance: a, method: CreateSnapshot}
+            exp_annotations:
+              summary: Calls to a CSI driver keep failing or hanging.
+              description: No CreateSnapshot of disk on a succeeds. `csi-identity status` shows the error.
 
   - name: all replicas of a controller are paused
     interval: 1m
@@ -38,29 +43,55 @@ tests:
                 No replica of provisioner in disk is working. `csi-identity status` shows the reason, and the
                 container whose log to read.
 
-  - name: mounts hang on one node, fail briefly on the second, and mostly work on the third
+  - name: lasting mount failures fire, unless many other pods come and go
     interval: 1m
     input_series:
-      - series: csi_operations_seconds_count{driver_name="disk", node="a", method_name="/csi.v1.Node/NodeStageVolume", grpc_status_code="DeadlineExceeded"}
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="hanging", operation_name="volume_mount", status="fail-unknown"}
         values: 1 2x3 3x3 4x3 5x3
-      - series: csi_operations_seconds_count{driver_name="disk", node="a", method_name="/csi.v1.Node/NodeGetVolumeStats", grpc_status_code="Internal"}
-        values: 0+5x16
-      - series: csi_operations_seconds_count{driver_name="disk", node="b", method_name="/csi.v1.Node/NodeStageVolume", grpc_status_code="Internal"}
-        values: 1 7 8x14
-      - series: csi_operations_seconds_count{driver_name="disk", node="c", method_name="/csi.v1.Node/NodePublishVolume", grpc_status_code="Aborted"}
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="block", operation_name="map_volume", status="fail-unknown"}
         values: 0+1x16
-      - series: csi_operations_seconds_count{driver_name="disk", node="c", method_name="/csi.v1.Node/NodePublishVolume", grpc_status_code="OK"}
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="brief", operation_name="volume_mount", status="fail-unknown"}
+        values: 1 7 8x14
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/secret", node="secret", operation_name="volume_mount", status="fail-unknown"}
+        values: 0+1x16
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="busy", operation_name="volume_mount", status="fail-unknown"}
+        values: 0+1x16
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="busy", operation_name="volume_mount", status="success"}
+        values: 0+20x16
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="busy", operation_name="volume_unmount", status="success"}
+        values: 0+20x16
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="remounting", operation_name="volume_mount", status="fail-unknown"}
+        values: 0+1x16
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="remounting", operation_name="volume_mount", status="success"}
+        values: 0+20x16
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="emptying", operation_name="volume_mount", status="fail-unknown"}
+        values: 0+1x16
+      - series: storage_operation_duration_seconds_count{volume_plugin="kubernetes.io/csi:disk", node="emptying", operation_name="volume_unmount", status="success"}
         values: 0+20x16
     alert_rule_test:
       - alertname: CSIMountsFailing
         eval_time: 12m
         exp_alerts:
-          - exp_labels: {severity: warning, driver_name: disk, node: a, method_name: /csi.v1.Node/NodeStageVolume}
+          - exp_labels: {severity: warning, driver_name: disk, volume_plugin: "kubernetes.io/csi:disk", node: hanging}
             exp_annotations:
               summary: A CSI driver fails to mount volumes.
               description: >-
-                Most calls of /csi.v1.Node/NodeStageVolume to disk on a fail. `csi-identity status` shows the pods
-                and the error.
+                The kubelet on hanging cannot mount volumes of disk. `csi-identity status` shows the pods and the error.
+          - exp_labels: {severity: warning, driver_name: disk, volume_plugin: "kubernetes.io/csi:disk", node: block}
+            exp_annotations:
+              summary: A CSI driver fails to mount volumes.
+              description: >-
+                The kubelet on block cannot mount volumes of disk. `csi-identity status` shows the pods and the error.
+          - exp_labels: {severity: warning, driver_name: disk, volume_plugin: "kubernetes.io/csi:disk", node: remounting}
+            exp_annotations:
+              summary: A CSI driver fails to mount volumes.
+              description: >-
+                The kubelet on remounting cannot mount volumes of disk. `csi-identity status` shows the pods and the error.
+          - exp_labels: {severity: warning, driver_name: disk, volume_plugin: "kubernetes.io/csi:disk", node: emptying}
+            exp_annotations:
+              summary: A CSI driver fails to mount volumes.
+              description: >-
+                The kubelet on emptying cannot mount volumes of disk. `csi-identity status` shows the pods and the error.
 
   - name: one canary has never succeeded, one works, and one is suspended
     interval: 1m
@@ -181,7 +212,7 @@ tests:
               description: >-
                 Prometheus scrapes no pod of the driver, so no other alert about the driver can fire.
                 Check that the pods are running, and that
-                Prometheus selects their PodMonitor.
+                Prometheus selects their PodMonitor. After a rollback, delete these rules.
 
   - name: one object waits, while others take turns
     interval: 1m

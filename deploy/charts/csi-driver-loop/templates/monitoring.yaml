@@ -31,7 +31,7 @@ spec:
 {{- end }}
 {{- /* The Prometheus Operator names the job after the PodMonitor. */}}
 {{- $selector := $rules.selector | default (printf "job=\"%s/%s\"" .Release.Namespace .Release.Name) }}
-{{- $driver := printf "driver_name=%q" .Values.driverName }}
+{{- $driver := printf "volume_plugin=\"kubernetes.io/csi:%s\"" .Values.driverName }}
 {{- $disabled := $rules.disabled | default list }}
 {{- $groups := list }}
 {{- $names := list }}
@@ -41,7 +41,7 @@ spec:
 {{- range .rules }}
 {{- $names = append $names .alert }}
 {{- if not (has .alert $disabled) }}
-{{- $enabled = append $enabled (set . "expr" (.expr | replace "job=~\".+\"" $selector | replace "driver_name=~\".+\"" $driver)) }}
+{{- $enabled = append $enabled (set . "expr" (.expr | replace "job=~\".+\"" $selector | replace "volume_plugin=~\"kubernetes.io/csi:.+\"" $driver)) }}
 {{- end }}
 {{- end }}
 {{- $groups = append $groups (set . "rules" $enabled) }}
