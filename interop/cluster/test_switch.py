@@ -42,7 +42,7 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
         # Group snapshots are optional, and the chart does not allow them.
         assert not [line for line in log.splitlines() if "forbidden" in line and "groupsnapshot" not in line]
         user.follow("csi-identity status")
-        user.environment["APP_FILE"] = "/data/missing"
+        user.environment["APP_DIR"] = "/data/missing"
         user.follow("csi-identity status", fails=True)
         user.follow("helm rollback")
         expect_controllers(False, "restored")

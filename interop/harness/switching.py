@@ -33,7 +33,7 @@ class User:
             "WORKLOAD": "Deployment/controller",
             "APP_NAMESPACE": "default",
             "APP_POD": "writer",
-            "APP_FILE": "/data/count",
+            "APP_DIR": "/data",
         }
         self.directory = ROOT / "deploy"
         if helm == 4 and "csi-identity" not in self.run("helm plugin list"):

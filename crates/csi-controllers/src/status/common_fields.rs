@@ -41,6 +41,8 @@ pub(super) struct PartialMetadata {
     pub(super) name: String,
     pub(super) namespace: String,
     pub(super) uid: String,
+    /// The part of an object that a reference means, such as `spec.containers{app}`.
+    pub(super) field_path: String,
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) finalizers: Vec<String>,
     pub(super) owner_references: Vec<PartialOwnerReference>,

@@ -12,9 +12,9 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::common_fields::{PartialMetadata, PartialObject, StatusCondition};
+use super::common_fields::{LenientTime, PartialMetadata, PartialObject, StatusCondition};
 use super::container_errors::{MentionedVolume, mentioned_volume};
-use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS};
+use super::events::{AggregatedEvent, EVENT_REPEAT_SECONDS, StartFailure};
 use super::waiting::{ObservedWait, Operation, StuckAfter};
 
 /// The values of `reason` in a pod's Events about attaching or mounting a volume, in the order in
@@ -173,7 +173,15 @@ struct ContainerStatus {
 struct ContainerState {
     waiting: Option<StatusCondition>,
     running: Option<IgnoredAny>,
-    terminated: Option<StatusCondition>,
+    terminated: Option<ContainerExit>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ContainerExit {
+    reason: String,
+    message: String,
+    finished_at: LenientTime,
 }
 
 impl PartialConsumerPod {
@@ -205,6 +213,24 @@ impl PartialConsumerPod {
             volumes,
             unusable_mounts,
         })
+    }
+
+    /// Copies the error of an event into the status of its container, if the container has not run
+    /// since that event. Between two attempts, the kubelet shows only `CrashLoopBackOff`.
+    pub(super) fn reveal_start_failure(&mut self, failure: &StartFailure) {
+        let ConsumerPodStatus { container_statuses, init_container_statuses, .. } =
+            &mut self.status;
+        for container in container_statuses.iter_mut().chain(init_container_statuses) {
+            if container.name == failure.container
+                && let Some(waiting) = &mut container.state.waiting
+                && waiting.reason == "CrashLoopBackOff"
+                && let Some(exit) = &container.last_state.terminated
+                && exit.finished_at.0 <= failure.time
+            {
+                "CreateContainerError".clone_into(&mut waiting.reason);
+                waiting.message.clone_from(&failure.error);
+            }
+        }
     }
 
     /// Returns the volumes that the errors of the pod's containers mention.

@@ -5,8 +5,8 @@
 //! no field for that cause, so this module reads the messages of the kubelet and the runtime.
 
 /// The parts of a path in a pod's directory that precede the name of a CSI volume.
-const CSI_DIRECTORIES: [&str; 2] =
-    ["/volumes/kubernetes.io~csi/", "/volumeDevices/kubernetes.io~csi/"];
+const CSI_DIRECTORIES: [&str; 3] =
+    ["/volumes/kubernetes.io~csi/", "/volumeDevices/kubernetes.io~csi/", "/volume-subpaths/"];
 
 /// The name by which the error of a container refers to a volume.
 #[derive(Debug, PartialEq)]
@@ -44,6 +44,7 @@ mod tests {
         fn any_volume_name_is_found_in_any_message(name in "[a-z0-9.-]{1,63}", text in "[^/\"]*") {
             for path in [
                 format!("volumes/kubernetes.io~csi/{name}/mount"),
+                format!("volume-subpaths/{name}/app/0"),
                 format!("volumeDevices/kubernetes.io~csi/{name}"),
             ] {
                 let error = format!("{text} /kubelet/pods/1/{path}: {text}");

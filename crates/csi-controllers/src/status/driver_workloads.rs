@@ -41,7 +41,7 @@ pub(super) struct DriverWorkload {
     /// exceeded its progress deadline.
     pub(super) stalled_rollout: Option<String>,
     /// Whether the workload replaces its outdated pods only after a user has deleted them.
-    pub(super) is_updated_on_delete: bool,
+    is_updated_on_delete: bool,
 }
 
 /// The numbers of desired, existing, ready and updated pods of a workload.
@@ -210,6 +210,11 @@ impl DriverInstallation<'_> {
 }
 
 impl DriverWorkload {
+    /// Returns whether Kubernetes still has to replace pods of an earlier pod template.
+    pub(super) fn is_rolling_out(&self) -> bool {
+        self.counts.has_outdated_pods() && !self.is_updated_on_delete
+    }
+
     /// Returns whether the container with this name is a CSI sidecar, and not the driver itself.
     pub(super) fn has_sidecar_named(&self, name: &str) -> bool {
         self.containers().any(|container| container["name"] == name && is_sidecar(container))

@@ -109,6 +109,14 @@ impl AggregatedEvent {
     }
 }
 
+/// An event about a container that could not start because of a volume.
+#[derive(PartialEq, PartialOrd)]
+pub(super) struct StartFailure {
+    pub(super) time: Option<Timestamp>,
+    pub(super) container: String,
+    pub(super) error: String,
+}
+
 /// The aggregated events of several objects, by the UID of the object that they are about.
 pub(super) struct EventsByUid(BTreeMap<String, Vec<AggregatedEvent>>);
 
@@ -126,6 +134,19 @@ struct PartialEvent {
 }
 
 impl PartialEvent {
+    /// Returns the failure if the event says that a container could not start because of a volume.
+    fn start_failure(&self) -> Option<StartFailure> {
+        if self.reason != "Failed" || mentioned_volume(&self.message).is_none() {
+            return None;
+        }
+        let container = self.involved_object.field_path.split(['{', '}']).nth(1);
+        Some(StartFailure {
+            time: self.last_time(),
+            container: container.unwrap_or_default().to_owned(),
+            error: self.message.trim_start_matches("Error: ").to_owned(),
+        })
+    }
+
     /// Returns the time at which the event last occurred, or else the time of its creation.
     fn last_time(&self) -> Option<Timestamp> {
         self.last_timestamp.0.or(self.metadata.creation_timestamp.0)
@@ -199,12 +220,13 @@ impl EventsByUid {
 /// Failures for service account tokens, Secrets and ConfigMaps are ignored, because these volumes
 /// need no CSI driver.
 ///
-/// The result also has the pods with a container that could not start because of a volume. The age
-/// of that event does not matter, because the pod's status shows whether the failure continues.
+/// The result also has the pods with a container that could not start because of a volume, each
+/// with its latest such event. The age of that event does not matter, because the pod's status shows
+/// whether the failure continues.
 pub(super) async fn pods_with_mount_failures(
     reader: &ClusterReader,
-) -> Result<BTreeSet<String>, ReadError> {
-    let mut pods = BTreeSet::new();
+) -> Result<BTreeMap<String, Option<StartFailure>>, ReadError> {
+    let mut pods = BTreeMap::new();
     let add_event = |event: PartialEvent| {
         let is_mount_failure = ["FailedMount", "FailedMapVolume"].contains(&event.reason.as_str());
         let is_current = event
@@ -221,9 +243,12 @@ pub(super) async fn pods_with_mount_failures(
             |character: char| character.is_ascii_alphanumeric() || "-.".contains(character);
         let is_valid_name = !name.is_empty() && name.chars().all(is_allowed);
         let cannot_mount = is_mount_failure && is_current && !is_builtin_volume;
-        let cannot_start = event.reason == "Failed" && mentioned_volume(&event.message).is_some();
-        if is_valid_name && (cannot_mount || cannot_start) {
-            pods.insert(format!("{}/{name}", event.metadata.namespace));
+        let start_failure = event.start_failure();
+        if is_valid_name && (cannot_mount || start_failure.is_some()) {
+            let latest = pods.entry(format!("{}/{name}", event.metadata.namespace)).or_insert(None);
+            if start_failure > *latest {
+                *latest = start_failure;
+            }
         }
     };
     let list = ListRequest::new(CORE_API, "events")

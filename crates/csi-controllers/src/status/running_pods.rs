@@ -53,19 +53,24 @@ pub(super) async fn find_remounting_pods(
         failing_pods.remove(&pod.name);
     }
     let mut filters = BTreeSet::new();
-    for pod in &failing_pods {
+    for pod in failing_pods.keys() {
         let (_, name) = split_full_name(pod);
         filters.insert(PodListFilter::in_namespace_of(pod, format!(",metadata.name={name}")));
     }
     let mut pods = Vec::new();
-    let add_pod = |pod: ConsumerPod| {
-        let needs_mount = pod.stage == PodStage::Mounting || !pod.unusable_mounts.is_empty();
+    let add_pod = |mut pod: PartialConsumerPod| {
         // Removing the name skips a pod that is listed twice.
-        if needs_mount && failing_pods.remove(&pod.name) {
+        let Some(start_failure) = failing_pods.remove(&pod.metadata.full_name()) else { return };
+        if let Some(failure) = start_failure {
+            pod.reveal_start_failure(&failure);
+        }
+        if let Some(pod) = pod.into_consumer_pod()
+            && (pod.stage == PodStage::Mounting || !pod.unusable_mounts.is_empty())
+        {
             pods.push(pod);
         }
     };
-    for_each_running_pod(reader, filters, add_pod).await?;
+    list_running_pods(reader, filters, add_pod).await?;
     Ok(pods)
 }
 
@@ -166,11 +171,20 @@ async fn for_each_running_pod(
     filters: BTreeSet<PodListFilter>,
     mut handle: impl FnMut(ConsumerPod),
 ) -> Result<(), ReadError> {
-    let mut handle_pod = |pod: PartialConsumerPod| {
+    let handle_pod = |pod: PartialConsumerPod| {
         if let Some(pod) = pod.into_consumer_pod() {
             handle(pod);
         }
     };
+    list_running_pods(reader, filters, handle_pod).await
+}
+
+/// Like [`for_each_running_pod`], but passes each pod as it was parsed, even if it has no volumes.
+async fn list_running_pods(
+    reader: &ClusterReader,
+    filters: BTreeSet<PodListFilter>,
+    mut handle_pod: impl FnMut(PartialConsumerPod),
+) -> Result<(), ReadError> {
     let all_pods = ListRequest::new(CORE_API, "pods");
     if filters.len() > MAX_FILTERED_REQUESTS {
         let list = all_pods.or_default_namespace().field_selector(RUNNING_SELECTOR);

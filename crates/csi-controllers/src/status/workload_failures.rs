@@ -17,7 +17,7 @@ use super::reader::{CORE_API, ClusterReader, ListRequest, ReadError, RowMetadata
 /// The largest number of different pod statuses, such as `CrashLoopBackOff`, for which the report
 /// explains the cause, per DaemonSet, Deployment or StatefulSet.
 const MAX_EXPLAINED_STATUSES: usize = 8;
-/// How long a pod may be unready without an error before it counts as blocking a rollout. This is
+/// How long a pod may be unready or terminating before it counts as blocking a rollout. This is
 /// the default progress deadline of a Deployment.
 const ROLLOUT_STEP_SECONDS: i64 = 600;
 /// The reasons that the kubelet gives for a waiting container whose image it cannot get.
@@ -151,7 +151,7 @@ pub(super) async fn find_failures(
         if failure.is_none() {
             failure = pod.failure_from_events(reader).await?;
         }
-        let failure = failure.or_else(|| pod.readiness_failure(workload, reader.now()));
+        let failure = failure.or_else(|| pod.rollout_failure(workload, reader.now()));
         if let Some(PodFailure { crashing_container, reason }) = failure {
             failures.push(WorkloadFailure {
                 workload: workload_name.clone(),
@@ -200,7 +200,13 @@ async fn group_unready_pods(
         // group.
         let status =
             if IMAGE_FAILURE_REASONS.contains(&status) { IMAGE_FAILURE_REASONS[0] } else { status };
-        if !is_ready && !["Terminating", "Completed", "Evicted"].contains(&status) {
+        let may_have_failure = match status {
+            // A Deployment does not wait for its old pods to terminate.
+            "Terminating" => workload.is_rolling_out() && workload.kind != "Deployment",
+            "Completed" | "Evicted" => false,
+            _ => !is_ready,
+        };
+        if may_have_failure {
             let new_group = UnreadyPodGroup { first_pod: name.to_owned(), count: 0 };
             groups_by_status.entry(status.to_owned()).or_insert(new_group).count += 1;
         }
@@ -274,19 +280,27 @@ impl PartialWorkloadPod {
         Some(PodFailure { crashing_container: None, reason })
     }
 
-    /// Returns a failure if the pod has been unready for ten minutes, and outdated pods wait to be
-    /// replaced.
-    fn readiness_failure(&self, workload: &DriverWorkload, now: Timestamp) -> Option<PodFailure> {
-        if !workload.counts.has_outdated_pods() || workload.is_updated_on_delete {
+    /// Returns a failure if the pod has been unready or terminating for ten minutes, while outdated
+    /// pods wait to be replaced or the workload has no ready pod.
+    fn rollout_failure(&self, workload: &DriverWorkload, now: Timestamp) -> Option<PodFailure> {
+        if !workload.is_rolling_out() && workload.counts.ready > 0 {
             return None;
         }
         let mut conditions = self.status.conditions.iter();
-        let ready = conditions.find(|condition| condition.r#type == "Ready")?;
-        let unready_seconds = seconds_between(ready.last_transition_time.0?, now);
-        if ready.is_true() || unready_seconds <= ROLLOUT_STEP_SECONDS {
+        let ready = conditions.find(|condition| condition.r#type == "Ready");
+        let (since, cause) = match (self.metadata.deletion_timestamp.0, ready) {
+            (Some(deleted_at), _) => (deleted_at, "it does not terminate; check its node"),
+            (None, Some(ready)) if ready.is_true() => return None,
+            (None, Some(ready)) => (ready.last_transition_time.0?, ready.message.as_str()),
+            (None, None) if self.status.container_statuses.is_empty() => {
+                (self.metadata.creation_timestamp.0?, "no kubelet has started it")
+            }
+            (None, None) => return None,
+        };
+        if seconds_between(since, now) <= ROLLOUT_STEP_SECONDS {
             return None;
         }
-        let reason = format!("it stays unready, so the rollout cannot finish: {}", ready.message);
+        let reason = format!("it stays unready, so the rollout cannot finish: {cause}");
         Some(PodFailure { crashing_container: None, reason })
     }
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{EARLIER, FakeCluster};
+use super::{EARLIER, FakeCluster, NOW};
 
 const DEAD: &str = "stat /k/pods/web/volumes/kubernetes.io~csi/pv-data/mount: not connected";
 const SUB_PATH: &str = r#"failed to prepare subPath for volumeMount "data" of container "app""#;
@@ -35,5 +35,23 @@ fn only_a_container_that_still_fails_because_of_its_volume_is_a_problem() {
             let problem = ["shop/data of pod shop/web", "container app cannot start", event];
             cluster.run_status("").assert_exit(code, if code == 1 { &problem } else { &[] });
         }
+    }
+}
+
+#[test]
+fn a_back_off_does_not_hide_a_failed_restart() {
+    for (name, finished_at, code) in [("app", EARLIER, 1), ("app", NOW, 0), ("other", EARLIER, 0)] {
+        let container = json!({
+            "name": name,
+            "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+            "lastState": {"terminated": {"reason": "Error", "finishedAt": finished_at}},
+        });
+        let mut cluster = FakeCluster::with_nodes(&["a"]);
+        cluster.add_bound_pvc("data");
+        cluster.add_pod("data", Some("a"))["status"] =
+            json!({"phase": "Running", "containerStatuses": [container]});
+        let event = cluster.add_event("web", ["Warning", "Failed", DEAD], EARLIER);
+        event["involvedObject"]["fieldPath"] = json!("spec.containers{app}");
+        cluster.run_status("").assert_exit(code, &[]);
     }
 }

@@ -189,3 +189,31 @@ fn a_rollout_that_stalls_without_an_error_is_a_problem() {
         cluster.run_status("").assert_exit(code, &[text]);
     }
 }
+
+#[test]
+fn a_pod_that_does_not_terminate_blocks_the_rollout_of_a_daemon_set() {
+    const LONG_AGO: &str = "2020-01-01T00:00:00Z";
+    for (deleted_at, strategy, code) in
+        [(LONG_AGO, "RollingUpdate", 1), (NOW, "RollingUpdate", 0), (LONG_AGO, "OnDelete", 0)]
+    {
+        let mut cluster = cluster_with_driver();
+        let daemon_set = cluster.last_mut("daemonsets");
+        daemon_set["status"]["updatedNumberScheduled"] = json!(0);
+        daemon_set["spec"]["updateStrategy"] = json!({"type": strategy});
+        let metadata =
+            json!({"namespace": "storage", "name": "old", "deletionTimestamp": deleted_at});
+        cluster.add(
+            "pods",
+            json!({"cells": ["old", "Terminating", "2/2", "0"], "metadata": metadata}),
+        );
+        cluster.run_status("").assert_exit(code, &[]);
+    }
+}
+
+#[test]
+fn the_only_pod_of_a_workload_is_a_problem_if_it_stays_unready() {
+    let ready =
+        json!({"type": "Ready", "status": "False", "lastTransitionTime": "2020-01-01T00:00:00Z"});
+    let cluster = cluster_with_unready_pod(&json!({"conditions": [ready]}));
+    cluster.run_status("").assert_exit(1, &["ctl-0 does not run: it stays unready"]);
+}
