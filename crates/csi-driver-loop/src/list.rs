@@ -31,7 +31,7 @@ use crate::pool_set::lost_disk_reason;
 use crate::pool_setting::PoolSetting;
 use crate::prompt::printable;
 
-/// List the volumes and snapshots on this node, and show whether the cluster has an object for each
+/// List the volumes and snapshots on this node, and show whether each has a PV or VolumeSnapshotContent
 ///
 /// In the driver's container, this command needs no flags. It changes nothing.
 #[derive(Parser)]

@@ -7,7 +7,7 @@ use anyhow::ensure;
 #[derive(clap::Args)]
 #[group(skip)]
 pub(crate) struct Consent {
-    /// Apply the plan without asking
+    /// Make the changes without asking for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
 }

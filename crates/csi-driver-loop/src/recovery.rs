@@ -53,7 +53,7 @@ const AFTER_HELP: &str = "Run this command where kubectl has an administrator's 
 #[derive(Subcommand)]
 #[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
 pub(crate) enum RecoveryCommand {
-    /// Create the PVs and snapshots for images that have no object in a rebuilt cluster
+    /// Recreate the missing PVs and VolumeSnapshots from the nodes' image files, after the cluster was rebuilt
     ///
     /// Each image records the PVC or VolumeSnapshot that it was created for. The command creates a PV
     /// that is reserved for that PVC, or recreates the VolumeSnapshot. It creates no PVCs, so apply your

@@ -19,7 +19,7 @@ pub(crate) struct ControllerFlags {
     pub(crate) options: Options,
     #[command(flatten)]
     pub(crate) cluster: ClusterFlags<true>,
-    /// Manage the volumes of all nodes without Leases, like sidecars without --leader-election
+    /// Run the controllers for the whole cluster without leader election; start only one replica
     #[arg(long)]
     single_replica: bool,
     /// Use this kubeconfig [default: the pod's service account]

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::output::{OutputFormat, format_for_terminal, printable, write_json};
 use crate::verify::selection::parse_rule;
 
-/// Predict how each caller will react to a driver's responses, or explain a rule of verify
+/// Predict how the kubelet and the sidecars will react to a driver's responses, or explain a rule of the command verify
 ///
 /// The callers are the kubelet, the upstream sidecars, Nomad and csc. The command makes only calls
 /// that change nothing. It exits with 1 if a caller fails, except csc, which no cluster needs.

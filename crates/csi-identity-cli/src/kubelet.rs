@@ -51,7 +51,7 @@ pub(crate) struct KubeletCommand {
     /// Simulate a fault from the list below; repeatable
     #[arg(long)]
     fault: Vec<Fault>,
-    /// Keep the Node and the CSINode in this file, as YAML
+    /// Write the simulated Node and CSINode objects to this file after each change, as YAML
     #[arg(long, value_name = "FILE")]
     objects: Option<PathBuf>,
     /// Write a diagram of all calls to this Markdown file at the end

@@ -55,13 +55,13 @@ pub(crate) struct ServeCommand {
     /// Add this entry to the manifest of GetPluginInfo; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     manifest: Vec<(String, String)>,
-    /// Declare a capability of this or another instance of the driver; repeatable
+    /// Report this capability in GetPluginCapabilities, even if another pod of the driver provides it; repeatable
     #[arg(long = "capability", value_enum, value_name = "NAME")]
     capabilities: Vec<Capability>,
     /// Declare when volumes can be expanded
     #[arg(long, value_enum, ignore_case = true, value_name = "WHEN")]
     expansion: Option<VolumeExpansion>,
-    /// Identify this node to the driver's Controller service by this name
+    /// Report this node ID in NodeGetInfo
     #[arg(long, value_name = "ID")]
     node_id: Option<String>,
     /// Report this topology segment for the node; repeatable

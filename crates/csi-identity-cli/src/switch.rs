@@ -57,7 +57,7 @@ pub(crate) struct SwitchCommand {
     /// Confirm that the cluster has no in-tree volumes of Azure File, Cinder, Portworx or vSphere
     #[arg(long)]
     no_in_tree_volumes: bool,
-    /// Assume this version of Kubernetes, to replace sidecars that can use an older API
+    /// State the cluster's Kubernetes version, such as 1.34; without it, sidecars that may need an alpha or beta API stay unchanged
     #[arg(long, value_name = "VERSION", value_parser = kube_version)]
     kube_version: Option<Version>,
     /// Give each controller a metrics port, from this number upwards, such as 9850 [default: none]

@@ -81,7 +81,7 @@ pub(crate) struct VerifyCommand {
     profile: ProfileArg,
     #[command(flatten)]
     selection: RuleSelection,
-    /// Also fail on ADVICE
+    /// Also fail if a rule with the severity ADVICE is broken
     #[arg(long)]
     strict: bool,
     /// Wait this long for each response

@@ -56,7 +56,7 @@ pub struct Options {
         arg(long, env = "CSI_ENDPOINT", default_value = "unix:///csi/csi.sock")
     )]
     pub endpoint: Endpoint,
-    /// Identify this node to the driver's Controller service by this name
+    /// Report this node ID in NodeGetInfo
     #[cfg_attr(feature = "clap", arg(long, env = "NODE_ID", value_name = "ID"))]
     pub node_id: Option<String>,
     /// Registration and health

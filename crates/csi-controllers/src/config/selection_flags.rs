@@ -58,7 +58,7 @@ pub(crate) fn general_flags(binary: BinaryKind) -> Vec<Arg> {
             .value_delimiter(',')
             .value_parser(controllers),
         flag_with_value("state_dir", "state-dir", "DIR")
-            .help("Record unfinished volumes in this directory, so that a restart leaks no volume")
+            .help("Record unfinished CreateVolume calls in this directory, so that a restart leaks no volume")
             .value_parser(clap::value_parser!(PathBuf))
             .hide(binary == BinaryKind::Shared),
         flag_with_value("node_name", "node-name", "NAME")
@@ -91,7 +91,7 @@ pub(crate) fn cluster_flags(binary: BinaryKind) -> Vec<Arg> {
     }
     vec![
         bool_flag("leader_election", "leader-election")
-            .help("Manage the volumes of all nodes, in one elected replica")
+            .help("Elect one replica, which runs the controllers for the whole cluster")
             .help_heading(FlagGroup::Election.help_heading())
             // A state directory is unsafe with leader election, because another replica may have
             // finished the recorded volumes long ago.

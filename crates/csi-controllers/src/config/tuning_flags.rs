@@ -100,7 +100,7 @@ macro_rules! settings {
 
 settings! {
     General {
-        /// Limit the concurrent calls of each kind [default: 100 for the provisioner, otherwise 10]
+        /// Limit how many objects each controller works on at once [default: 100 for the provisioner, otherwise 10]
         #[arg(long, visible_alias = "workers", value_name = "COUNT")]
         worker_threads: Option<NonZeroUsize>,
         /// Wait this long before the first retry; the delay doubles after each failure
@@ -109,7 +109,7 @@ settings! {
         /// Wait at most this long before a retry
         #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_nonzero_duration)]
         retry_interval_max: Duration,
-        /// Read all objects again and retry failed operations this often; 0 means 10m, but with local volumes the objects are read every hour
+        /// Reread all Kubernetes objects and retry failed operations this often; 0 means 10m, except that controllers on each node reread only once an hour
         #[arg(long, visible_alias = "resync", value_name = "TIME", default_value = "0", value_parser = parse_bounded_duration)]
         resync_period: Duration,
         /// Limit the requests to the API server per second [default: no limit]
@@ -129,7 +129,7 @@ settings! {
         probe_interval: Duration,
     }
     NodeDeployment {
-        /// Manage the volumes of this node like the upstream sidecars: with their RBAC permissions, and without --state-dir
+        /// Manage only this node's volumes, as the upstream flag does; this needs only upstream's RBAC permissions, and no --state-dir
         #[arg(long)]
         node_deployment: bool,
     }
@@ -170,10 +170,10 @@ settings! {
         /// Restore a snapshot in another volume mode only if its VolumeSnapshotContent allows that
         #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
         prevent_volume_mode_conversion: bool,
-        /// Remove the finalizers of this many source PVCs at once
+        /// Remove the cloning protection finalizer from this many PVCs at once
         #[arg(long, value_name = "COUNT", default_value = "1")]
         cloning_protection_threads: NonZeroUsize,
-        /// Look this often for finalizers that finished restores have left; 0 means never [default: 5m, or 1h with local volumes]
+        /// Remove the finalizers that finished restores have left on VolumeSnapshots this often; 0 means never [default: 5m, or 1h with local volumes]
         #[arg(long, value_name = "TIME", value_parser = parse_bounded_duration)]
         snapshot_orphan_sweep_interval: Option<Duration>,
     }
@@ -181,10 +181,10 @@ settings! {
         /// Select a node for PVCs with Immediate binding
         #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
         node_deployment_immediate_binding: bool,
-        /// Wait a random time up to this limit before taking a PVC with Immediate binding [default: 200ms per node]
+        /// Wait a random time up to this limit before this node selects itself for a PVC with Immediate binding [default: 200ms per node]
         #[arg(long, value_name = "TIME", value_parser = parse_bounded_duration)]
         node_deployment_base_delay: Option<Duration>,
-        /// Wait at most this long before taking such a PVC, however many nodes there are
+        /// Wait at most this long before this node selects itself for a PVC with Immediate binding, however many nodes there are
         #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_bounded_duration)]
         node_deployment_max_delay: Duration,
     }

@@ -29,7 +29,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Make a pool accept what is now in the pool's directory
+    /// Accept the current files of a storage pool as up to date, for example after restoring a backup
     ///
     /// Run this command in the driver's container to keep a copy that the driver refuses, for example
     /// a restored backup. From then on, the driver rejects the previous disk, and treats missing

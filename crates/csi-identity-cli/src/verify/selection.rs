@@ -14,7 +14,7 @@ const RETIRED_RULES: [&str; 4] = ["CSI-ID-160", "CSI-ID-317", "CSI-ID-330", "CSI
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None)]
 pub(super) struct RuleSelection {
-    /// Check only these rules, or these cases of rules with volumes
+    /// Check only these rules, such as CSI-ID-243; with --volumes, add :CASE to run only one test case of a rule
     #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = parse_selector)]
     pub(super) only: Vec<String>,
     /// Leave out these rules or cases, to accept their findings

@@ -31,13 +31,13 @@ pub(super) struct VolumeFlags {
     /// csi-sanity's file of parameters. The flag is repeatable.
     #[arg(long = "class", value_name = "FILE", requires = "volumes")]
     classes: Vec<PathBuf>,
-    /// Use the class with this name, if the files have several for the driver; repeatable
+    /// Use the StorageClass or VolumeSnapshotClass with this name, if the files of --class have several for the driver; repeatable
     #[arg(long, value_name = "NAME", requires = "volumes")]
     class_name: Vec<String>,
     /// Read csi-sanity's file of snapshot parameters, or a VolumeSnapshotClass
     #[arg(long, value_name = "FILE", requires = "volumes")]
     snapshot_class: Option<PathBuf>,
-    /// Read Secrets, csi-sanity's secrets, or lines of KEY: VALUE or KEY=VALUE; repeatable
+    /// Read the driver's credentials from this file, which has Secret objects, csi-sanity's format, or lines of KEY: VALUE or KEY=VALUE; repeatable
     #[arg(long, value_name = "FILE", requires = "volumes")]
     secrets: Vec<PathBuf>,
     /// Run this shell command to kill and restart a driver at --endpoint, such as 'docker restart -t 0 driver'
@@ -64,13 +64,13 @@ pub(super) struct VolumeFlags {
     /// Ask for volumes of this size, such as 1Gi; a plain number is in MiB
     #[arg(long, value_name = "SIZE", default_value = "128Mi", value_parser = parse_size, requires = "volumes")]
     volume_size: u64,
-    /// Mount below this directory, for a driver that can mount only there [default: a temporary directory]
+    /// Mount the test volumes below this directory, for a driver that can mount only there [default: a temporary directory]
     #[arg(long, value_name = "DIR", requires = "volumes")]
     kubelet_dir: Option<PathBuf>,
     /// Wait this long for a storage call, a read, a write or one of your commands
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration, requires = "volumes")]
     volume_timeout: Duration,
-    /// Retry a failed storage call for this long, and wait six times as long for a list to change
+    /// Retry a failed storage call for this long, and wait six times as long for the lists of volumes and snapshots to show a change
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration, requires = "volumes")]
     retry_for: Duration,
 }
