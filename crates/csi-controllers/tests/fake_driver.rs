@@ -59,6 +59,8 @@ struct FakeDriverState {
     /// The largest size in bytes that ControllerExpandVolume returns. A request for more still
     /// succeeds, but returns only this size.
     size_limit: Option<i64>,
+    /// A function that changes the volume in each response of CreateVolume.
+    volume_edit: Option<fn(&mut Volume)>,
     /// Whether the next ListVolumes call starts a list that never ends, because every page has a
     /// `next_token`.
     has_endless_list: bool,
@@ -180,6 +182,11 @@ impl FakeDriver {
         self.lock().size_limit = Some(bytes);
     }
 
+    /// Makes CreateVolume change its volume with `edit` before it returns the volume.
+    pub(crate) fn edit_created_volumes(&self, edit: fn(&mut Volume)) {
+        self.lock().volume_edit = Some(edit);
+    }
+
     /// Makes the next ListVolumes call start a list that never reaches its last page.
     pub(crate) fn list_endlessly(&self) {
         self.lock().has_endless_list = true;
@@ -249,13 +256,16 @@ impl Controller for FakeDriver {
         state.last_mutable_parameters = request.mutable_parameters;
         let size = request.capacity_range.unwrap_or_default().required_bytes;
         state.volumes.insert(format!("vol-{}", request.name), size);
-        let volume = Volume {
+        let mut volume = Volume {
             volume_id: format!("vol-{}", request.name),
             capacity_bytes: size,
             content_source: request.volume_content_source,
             accessible_topology: request.accessibility_requirements.unwrap().requisite,
             ..Volume::default()
         };
+        if let Some(edit) = state.volume_edit {
+            edit(&mut volume);
+        }
         Ok(Response::new(CreateVolumeResponse { volume: Some(volume) }))
     }
 

@@ -498,3 +498,26 @@ async fn a_driver_without_create_delete_volume_gets_neither_call() {
         assert_eq!(cluster.driver.call_count(method), 0);
     }
 }
+
+#[tokio::test]
+async fn an_empty_volume_is_not_accepted_as_a_clone() {
+    let cluster = start_with_failed_clone(Status::internal("busy")).await;
+    cluster.driver.edit_created_volumes(|volume| volume.content_source = None);
+    cluster.run_controllers();
+    cluster.wait_for_event("ProvisioningFailed", "an empty volume").await;
+    eventually("only the source has a volume", || cluster.driver.volume_ids().len() == 1).await;
+    assert!(!cluster.is_bound("clone"));
+}
+
+#[tokio::test]
+async fn a_volume_that_is_too_small_is_deleted_but_an_unknown_size_is_accepted() {
+    let cluster = TestCluster::start().await;
+    cluster.driver.edit_created_volumes(|volume| volume.capacity_bytes -= 1);
+    cluster.run_controllers();
+    cluster.create_pvc("data", &[]);
+    cluster.wait_for_event("ProvisioningFailed", "bytes instead of").await;
+    eventually("the volume is deleted", || cluster.driver.volume_ids().is_empty()).await;
+    assert!(!cluster.is_bound("data"));
+    cluster.driver.edit_created_volumes(|volume| volume.capacity_bytes = 0);
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+}
