@@ -113,6 +113,8 @@ macro_rules! impl_managed_service {
             $(default $default:expr;)?
         })*
     ) => {
+        // Without this lint, a new RPC would get the trait's default, and never reach the driver.
+        #[deny(clippy::missing_trait_methods)]
         #[tonic::async_trait]
         impl<S: $service> $service for ManagedService<S, $capability> {
             async fn $capabilities(
