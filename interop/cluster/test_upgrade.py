@@ -87,7 +87,8 @@ def install(release: str) -> None:
     driver = next(line.split()[-1] for line in manifest.splitlines() if "image:" in line and "csi-driver-loop" in line)
     # Two releases have the same version, and one would replace the image of the other.
     driver += f"-{release}"
-    cluster.import_image(driver, [*PROGRAMS, *RELEASES[release]], built=BUILT / release)
+    extra_programs = ["blkid"] if release == "4d1b82d" else []
+    cluster.import_image(driver, [*PROGRAMS, *extra_programs], built=BUILT / release)
 
     loop.uninstall()
     # As the README of each release says

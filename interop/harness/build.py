@@ -28,8 +28,8 @@ NEEDED = {
 }
 # What the images of csi-identity are built for
 MUSL = f"{os.uname().machine}-unknown-linux-musl"
-# Each release of csi-driver-loop, and the programs that only it needs in its image
-RELEASES = {"c74a3ae": [], "4d1b82d": ["blkid"], "eb26483": [], "d5bd879": [], "e495c4f": [], "fb71e54": []}
+# The commits that count as released, oldest first
+RELEASES = re.findall("^[0-9a-f]+", (ROOT / "scripts/releases.txt").read_text(), re.MULTILINE)
 # The page on writing a driver, and where that driver is built
 DRIVER_PAGE, NEWCOMER = ROOT / "docs/tutorials/driver.md", BUILT / "newcomer"
 # The sidecars that programs/old-sidecars pins
