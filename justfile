@@ -15,7 +15,7 @@ lint-features:
     cargo clippy --package csi-controllers --no-default-features --features k8s-openapi/v1_37 --locked -- --deny warnings
 
 tools := "scripts/book/run scripts/cli-reference scripts/imports"
-commands := "interop/run interop/bench interop/controllers/compare interop/controllers/run interop/disks/run interop/kernels interop/node_sidecars/compare interop/platforms/arm64 interop/platforms/nomad"
+commands := "interop/run interop/bench interop/controllers/compare interop/controllers/run interop/disks/run interop/kernels interop/node_sidecars/compare interop/platforms/arm64 interop/platforms/nomad interop/upstream/run"
 
 # The Python, and the tests of the release script; pyright needs the packages of interop/requirements.txt
 scripts:
@@ -28,7 +28,11 @@ scripts:
     ruff check scripts/release
     pyright scripts/release/run scripts/release/rehearse scripts/release/*.py
     python3 scripts/release/test_release.py
-    cd interop && python3 -m pytest --quiet controllers/comparison node_sidecars
+    cd interop && python3 -m pytest --quiet controllers/comparison node_sidecars upstream
+
+# Lists the new releases, flags and RPCs of the sidecars, Kubernetes and CSI that we lack; needs Go
+upstream *OPTIONS:
+    interop/upstream/run {{OPTIONS}}
 
 # What was public in the newest release has to stay; `just api --all` compares with each release
 api *OPTIONS:

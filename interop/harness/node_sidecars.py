@@ -11,7 +11,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from harness.processes import BUILT, PROGRAMS
+from harness.processes import BUILT, PROGRAMS, Failure
 
 REGISTRAR, LIVENESSPROBE = "csi-node-driver-registrar", "livenessprobe"
 # The project in github.com/kubernetes-csi for each binary
@@ -31,7 +31,14 @@ def version(binary: str) -> str:
     """Returns a sidecar's name, the newest release in its changelog, and the commit that is built."""
     command = ["go", "mod", "download", "-json", f"github.com/kubernetes-csi/{PROJECTS[binary]}"]
     module = json.loads(subprocess.run(command, cwd=MODULES / binary, stdout=subprocess.PIPE, check=True).stdout)
-    changelog = "\n".join(file.read_text() for file in Path(module["Dir"]).glob("CHANGELOG/*.md"))
-    releases = re.findall(r"^# Release notes for v(\d+\.\d+\.\d+)", changelog, re.MULTILINE)
-    newest = max(releases, key=lambda release: [int(number) for number in release.split(".")])
+    newest = newest_release_in_changelog(Path(module["Dir"]))
     return f"{PROJECTS[binary]} v{newest} (commit {module['Version'].rpartition('-')[2]})"
+
+
+def newest_release_in_changelog(source: Path) -> str:
+    """Returns the newest release, such as `2.18.1`, that the changelog in a sidecar's source directory has."""
+    changelog = "\n".join(file.read_text() for file in source.glob("CHANGELOG/*.md"))
+    releases = re.findall(r"^# Release notes for v(\d+\.\d+\.\d+)", changelog, re.MULTILINE)
+    if not releases:
+        raise Failure(f"cannot find a release in {source}/CHANGELOG")
+    return max(releases, key=lambda release: [int(number) for number in release.split(".")])

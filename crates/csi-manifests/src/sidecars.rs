@@ -71,16 +71,15 @@ impl Job {
     /// Returns the oldest and the newest version of this upstream sidecar whose flags and RBAC
     /// permissions this crate knows.
     ///
-    /// Before you add a version, compare its source with `flags.txt` and with the permissions in
-    /// the module `required_permissions`.
+    /// To add a version, follow the recipe in CONTRIBUTING.md.
     pub fn known_versions(self) -> (Version, Version) {
         match self {
             Self::Provisioner => ((2, 0, 0), (6, 4, 1)),
             Self::Attacher => ((3, 0, 0), (4, 13, 1)),
             Self::Resizer => ((1, 0, 0), (2, 3, 1)),
             Self::Snapshotter => ((4, 0, 0), (8, 7, 1)),
-            Self::Registrar => ((1, 1, 0), (2, 17, 0)),
-            Self::LivenessProbe => ((1, 1, 0), (2, 19, 0)),
+            Self::Registrar => ((1, 1, 0), (2, 18, 1)),
+            Self::LivenessProbe => ((1, 1, 0), (2, 20, 1)),
         }
     }
 }
