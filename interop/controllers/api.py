@@ -15,7 +15,7 @@ Json = dict[str, Any]
 # The ports of the API servers, on the loopback device of the test's network namespace
 PORTS = [6443, 6444]
 STORAGE, SNAPSHOTS = "storage.k8s.io/v1", "snapshot.storage.k8s.io/v1"
-# By kind: the API version, the resource, and whether it has a namespace
+# Maps each Kubernetes kind to its API version, its resource name, and whether it is namespaced.
 KINDS = {
     "Namespace": ("v1", "namespaces", False),
     "Node": ("v1", "nodes", False),
@@ -48,7 +48,7 @@ class ApiError(Failure):
 
 
 class Api:
-    """Objects of a kind that has a namespace are in `namespace`."""
+    """A client of one API server. It reads and writes namespaced objects in `namespace`."""
 
     def __init__(self, namespace: str = "default", port: int = PORTS[0]) -> None:
         self.namespace, self.port = namespace, port
@@ -65,24 +65,24 @@ class Api:
         return self.request("POST", self.path(kind), head | fields)
 
     def get(self, kind: str, name: str) -> Json:
-        """Returns an empty object if there is none with this name."""
+        """Returns the object with this name, or an empty dictionary if the object does not exist."""
         return self._unless_missing("GET", self.path(kind, name))
 
     def items(self, kind: str, query: str = "") -> list[Json]:
         return self.request("GET", f"{self.path(kind)}?{query}")["items"]
 
     def patch(self, kind: str, name: str, change: Json) -> Json:
-        """Sends a merge patch, to the status if the patch has one."""
+        """Sends a merge patch. If `change` has a `status` field, the patch goes to the status subresource."""
         return self.request("PATCH", self.path(kind, name) + ("/status" if "status" in change else ""), change)
 
     def delete(self, kind: str, name: str) -> Json:
-        """Returns an empty object if there is none with this name."""
+        """Deletes an object. Returns the API server's response, or an empty dictionary if the object does not exist."""
         return self._unless_missing("DELETE", self.path(kind, name))
 
     def watch(self, kind: str, version: str = "", containing: str = "") -> Iterator[Json]:
-        """Yields bookmarks and the events that contain a text, until the server ends the watch.
+        """Yields the watch events whose JSON has the text `containing`, and all bookmark and error events.
 
-        Without a version, the watch begins with the existing objects.
+        The watch runs until the API server ends it. Without a resource version, it begins with the existing objects.
         """
         path = f"{self.path(kind)}?watch=true&allowWatchBookmarks=true&resourceVersion={version}"
         with closing(http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS)) as connection:
@@ -97,7 +97,7 @@ class Api:
         media_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
         content = None if body is None else json.dumps(body).encode()
         connection = getattr(self._local, "connection", None)
-        # The server closes idle connections, which only the next request notices.
+        # The API server may have closed an idle connection, so a failure on a reused connection is retried once.
         may_be_closed = connection is not None
         connection = connection or http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS, timeout=70)
         self._local.connection = None
@@ -125,7 +125,7 @@ class Api:
 
 
 def field(value: Any, *path: str | int) -> Any:
-    """The value at a path such as `"status", "phase"`, or None."""
+    """Returns the nested field at a path such as `"status", "phase"`, or None if the field is missing."""
     for key in path:
         try:
             value = value[key]

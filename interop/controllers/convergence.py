@@ -21,7 +21,7 @@ from controllers.view import (
     is_retained,
     name,
     phase,
-    short,
+    short_name,
     uid,
 )
 from controllers.workload import gibibytes, is_changing, requested_size
@@ -31,17 +31,17 @@ from controllers.world import World
 def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
     wanted = kubernetes.wanted_attachments()
     checks = {
-        PVC: lambda it: _pvc(world, it),
-        PV: lambda it: _pv(world, it),
-        ATTACHMENT: lambda it: _attachment(world, it, wanted.get(name(it))),
-        SNAPSHOT: lambda it: _snapshot(world, it),
-        CONTENT: lambda it: _content(world, it),
+        PVC: lambda pvc: _pvc(world, pvc),
+        PV: lambda pv: _pv(world, pv),
+        ATTACHMENT: lambda attachment: _attachment(world, attachment, wanted.get(name(attachment))),
+        SNAPSHOT: lambda snapshot: _snapshot(world, snapshot),
+        CONTENT: lambda content: _content(world, content),
     }
     for kind in world.view.kinds:
-        for it in world.view.all(kind):
-            # A PV that is deleted stays as long as its PVC does.
-            if reason := checks[kind](it) if is_live(it) or kind == PV else "is not deleted":
-                yield Problem("convergence", f"{kind} {reason}: {describe(kind, it)}", (short(name(it)),))
+        for item in world.view.all(kind):
+            # A terminating object is a problem, except for a PV, which Kubernetes keeps as long as its PVC exists.
+            if reason := checks[kind](item) if is_live(item) or kind == PV else "is not deleted":
+                yield Problem("convergence", f"{kind} {reason}: {describe(kind, item)}", (short_name(name(item)),))
     for missing in wanted.keys() - set(map(name, world.view.all(ATTACHMENT))):
         pv, node = wanted[missing]
         yield Problem("convergence", f"a pod on {node} waits for {name(pv)} to leave another node", (name(pv),))
@@ -50,7 +50,7 @@ def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
 def _pvc(world: World, pvc: Json) -> str:
     if phase(pvc) == "Pending":
         return "is not bound"
-    # A user has force-deleted the PV.
+    # If the PV is missing, a user has force-deleted it, and no controller can repair the PVC.
     if not (pv := world.view.get(PV, pvc["spec"]["volumeName"])):
         return ""
     if not (disk := world.storage.disks.get(handle(pv))):
@@ -68,8 +68,8 @@ def _pv(world: World, pv: Json) -> str:
     pvc = world.view.get(PVC, claim["name"])
     if pvc and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
         return ""
-    # An operator keeps such a PV as long as the other PV could delete the disk.
-    return "" if is_live(pv) and is_retained(pv) and world.view.twins(pv) else "outlives its PVC"
+    # A retained PV may outlive its PVC while another PV has the same disk. The operator keeps it to protect the disk.
+    return "" if is_live(pv) and is_retained(pv) and world.view.other_pvs_of_disk(pv) else "outlives its PVC"
 
 
 def _attachment(world: World, attachment: Json, wanted: tuple[Json, str] | None) -> str:
@@ -79,7 +79,7 @@ def _attachment(world: World, attachment: Json, wanted: tuple[Json, str] | None)
         return "is not attached"
     pv, node = wanted
     disk, machines = world.storage.disks.get(handle(pv)), world.nodes[node].machines
-    # Only ListVolumes shows that a new machine lacks the disk.
+    # After a node's machine is replaced, the attacher needs ListVolumes to notice that the disk is no longer attached.
     if len(machines) > 1 and not world.plan.lists_attachments:
         return ""
     return "" if disk and machines[-1] in disk.nodes else f"is not attached to {machines[-1]} in the storage"

@@ -12,7 +12,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, json_format, messag
 
 from controllers.api import Json
 from controllers.control_plane import DESCRIPTORS
-from controllers.storage import Call, Refusal, Storage
+from controllers.storage import Call, DriverError, Storage
 
 ZONE = "topology.example.com/zone"
 SERVICES = ["CONTROLLER_SERVICE", "VOLUME_ACCESSIBILITY_CONSTRAINTS"]
@@ -20,12 +20,13 @@ CAPABILITIES = ["CREATE_DELETE_VOLUME", "PUBLISH_UNPUBLISH_VOLUME", "EXPAND_VOLU
 CAPABILITIES += ["CREATE_DELETE_SNAPSHOT", "LIST_SNAPSHOTS", "GET_CAPACITY"]
 LISTS_ATTACHMENTS = ["LIST_VOLUMES", "LIST_VOLUMES_PUBLISHED_NODES"]
 
-# Gets a call and a function that carries it out. It returns the response or raises a `Refusal`, and may sleep.
+# A hook that wraps a CSI call. It receives the call, and a function that applies the call to the storage. The hook
+# returns the response or raises a `DriverError`, and may sleep.
 Intercept = Callable[[Call, Callable[[], Json]], Json]
 
 
 class Driver:
-    """One replica. With a `node_id`, it is the driver on that node, and its disks are local."""
+    """One replica of the simulated CSI driver. With a `node_id`, it manages only the local disks of that node."""
 
     def __init__(
         self,
@@ -42,9 +43,9 @@ class Driver:
         self.name, self.storage, self.socket, self.replica = name, storage, socket, replica
         self.capabilities, self.services = list(capabilities), list(services)
         self.node_id, self.topology = node_id, topology
-        # What Probe returns
+        # The readiness that the driver returns from Probe
         self.is_ready = True
-        # Calls that only describe the driver, such as Probe, are neither intercepted nor recorded.
+        # The hook with which tests inject faults. Calls that only describe the driver, such as Probe, bypass the hook.
         self.intercept: Intercept = lambda _, carry_out: carry_out()
         self._server: grpc.Server | None = None
 
@@ -53,13 +54,16 @@ class Driver:
             return
         self._server = server = grpc.server(ThreadPoolExecutor(64))
         for service in _services():
-            methods = {it.name: grpc.unary_unary_rpc_method_handler(partial(self._call, it)) for it in service.methods}
+            methods = {
+                method.name: grpc.unary_unary_rpc_method_handler(partial(self._call, method))
+                for method in service.methods
+            }
             server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service.full_name, methods)])
         server.add_insecure_port(f"unix:{self.socket}")
         server.start()
 
     def stop(self) -> None:
-        """Breaks all connections. Calls that are running can still reach the storage."""
+        """Stops the gRPC server and closes its connections. Calls that are running can still change the storage."""
         if server := self._server:
             self._server = None
             server.stop(None)
@@ -76,9 +80,9 @@ class Driver:
             answer = self.intercept(call, lambda: self.storage.apply(call, self.node_id, self.topology))
             call.code, call.response = "OK", answer
             return response(**answer).SerializeToString()
-        except Refusal as refusal:
-            call.code = refusal.code
-            return context.abort(grpc.StatusCode[refusal.code], refusal.message)
+        except DriverError as error:
+            call.code = error.code
+            return context.abort(grpc.StatusCode[error.code], error.message)
         finally:
             call.is_answered, call.ended = context.is_active(), time.monotonic()
 
@@ -89,10 +93,10 @@ class Driver:
             case "GetPluginInfo":
                 return {"name": self.name, "vendor_version": "1"}
             case "GetPluginCapabilities":
-                services = [{"service": {"type": it}} for it in self.services]
+                services = [{"service": {"type": service}} for service in self.services]
                 return {"capabilities": [*services, {"volume_expansion": {"type": "ONLINE"}}]}
             case "ControllerGetCapabilities":
-                return {"capabilities": [{"rpc": {"type": it}} for it in self.capabilities]}
+                return {"capabilities": [{"rpc": {"type": capability}} for capability in self.capabilities]}
             case "NodeGetCapabilities" | "GroupControllerGetCapabilities":
                 return {}
             case "NodeGetInfo":
@@ -105,4 +109,4 @@ def _services() -> list[Any]:
     pool = descriptor_pool.DescriptorPool()
     for file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS.read_bytes()).file:
         pool.Add(file)
-    return [pool.FindServiceByName(f"csi.v1.{it}") for it in ("Identity", "Controller", "GroupController", "Node")]
+    return [pool.FindServiceByName(f"csi.v1.{name}") for name in ("Identity", "Controller", "GroupController", "Node")]

@@ -1,4 +1,7 @@
-"""Injects faults between the parts. Each fault of `plan.FAULTS` is a method of `Faults`."""
+"""Injects faults into the controllers, the driver and their connections to the API servers.
+
+Each fault in `plan.FAULTS` is a method of `Faults`.
+"""
 
 import random
 import signal
@@ -9,11 +12,11 @@ from functools import partial
 from controllers import outage, webhook
 from controllers.api import PORTS, Json
 from controllers.history import preferred_zone
-from controllers.storage import Call, Refusal
+from controllers.storage import Call, DriverError
 from controllers.view import PVC, uid
 from controllers.world import TIMEOUT, Replica, World
 
-# The status, content type and body of responses that do not come from an API server
+# Error responses that a load balancer in front of the API server could send: the status, content type and body
 GATEWAY_ERRORS = [
     (404, "text/html", "<html><body><h1>404 Not Found</h1></body></html>"),
     (404, "text/plain", "default backend - 404"),
@@ -21,29 +24,29 @@ GATEWAY_ERRORS = [
     (502, "text/html", "<html><body><h1>502 Bad Gateway</h1></body></html>"),
     (503, "application/json", '{"error": "no healthy upstream"}'),
 ]
-# After these codes, the outcome of a call is unknown.
+# The gRPC codes after which the caller cannot know whether the call had an effect
 UNKNOWN_OUTCOMES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
 NEEDS_QUOTA = {"CreateVolume", "CreateSnapshot", "ControllerPublishVolume", "ControllerExpandVolume"}
 # Seconds for which a driver stays unready after its replica has handed over all Leases
 UNREADY_AFTER_HANDOVER = 10
-# The prefix of the PVCs for which `Faults.burst_fails_in` applies
+# The name prefix of the PVCs that the test creates in a burst, and whose provisioning it makes fail
 BURST = "burst-"
 
 
 class Faults:
     def __init__(self, world: World, check: Callable[[Call], None]) -> None:
-        """`check` sees each call just before the storage carries it out."""
+        """Installs the fault hooks. `check` is called with each CSI call just before the storage applies the call."""
         plan = world.plan
         self.world, self.plan, self._check = world, plan, check
         self.rng = random.Random(f"faults {world.plan.seed}")
         self.count = 0
-        # The replica whose driver stays unready until it has handed over
+        # The replica whose driver stays unready until the other replica has taken over all Leases
         self.unready: Replica | None = None
         self.has_lost_etcd = False
-        # The disks and snapshots that have a call running, by name
+        # The names of the disks and snapshots for which a CSI call is running
         self.busy: set[str] = set()
         self._call_rng = random.Random(f"calls {world.plan.seed}")
-        # By replica: the settings of its running faults, for the gateway and for `_intercept`
+        # Maps each replica's name to the settings of its active faults. The gateway and `_intercept` apply them.
         self._active: dict[str, list[Json]] = {name: [] for name in world.replicas}
         self._breaks = dict.fromkeys(world.replicas, 0)
         self._end_unreadiness: Callable[[], None] = lambda: None
@@ -58,7 +61,7 @@ class Faults:
     def inject(self) -> None:
         if self.plan.faults:
             [fault] = self.rng.choices(list(self.plan.faults), list(self.plan.faults.values()))
-            getattr(self, fault)(self._victim())
+            getattr(self, fault)(self._choose_replica())
             self.count += 1
 
     def begin_lasting_faults(self) -> None:
@@ -67,7 +70,7 @@ class Faults:
             for replica in self.world.replicas.values():
                 self._begin(replica, "the API servers stay slow", {"LastingDelay": delay})
         if self.plan.stays_unready:
-            self.unready = self._victim()
+            self.unready = self._choose_replica()
             self._end_unreadiness = self._begin(self.unready, "the driver stays unready", {"Unready": True})
         if self.plan.webhook_dies:
             self._is_webhook_dead = True
@@ -77,7 +80,11 @@ class Faults:
             outage.request(self.plan.seed)
 
     def step(self) -> None:
-        """Follows the outage of the second API server, and the handover from an unready replica."""
+        """Updates the long-lasting faults.
+
+        It routes new connections away from an API server that has lost etcd. It also makes an unready driver ready
+        again, some time after the other replica has taken over the Leases.
+        """
         world = self.world
         if not self.plan.loses_etcd:
             world.gateway.use_servers(outage.usable_servers())
@@ -93,75 +100,77 @@ class Faults:
                 self._end_unreadiness()
 
     def unready_roles(self) -> list[str]:
-        """The roles that the ready replica has yet to take over."""
+        """Returns the controllers, such as "attacher", whose Leases the ready replica still has to take over."""
         unready = self.unready
-        return [it for it in self.world.roles if unready and self.world.gateway.leader(it) in ("", unready.name)]
+        return [role for role in self.world.roles if unready and self.world.gateway.leader(role) in ("", unready.name)]
 
     def late_watches(self, replica: Replica) -> None:
-        self._for_a_while(replica, "late watches", {"WatchDelay": self.rng.choice([0.5, 2, 6])})
+        self._inject_temporarily(replica, "late watches", {"WatchDelay": self.rng.choice([0.5, 2, 6])})
 
     def stalled_watches(self, replica: Replica) -> None:
-        self._for_a_while(replica, "stalled watches", {"Stalled": True})
+        self._inject_temporarily(replica, "stalled watches", {"Stalled": True})
 
     def broken_watches(self, replica: Replica) -> None:
         self._breaks[replica.name] += 1
-        self._for_a_while(replica, "broken watches", {}, 0)
+        self._inject_temporarily(replica, "broken watches", {}, 0)
 
     def lost_responses(self, replica: Replica) -> None:
         settings = {"LossRate": self.rng.choice([0.2, 0.5, 1]), "SparesLeases": self.rng.random() < 0.7}
-        self._for_a_while(replica, "lost responses", settings)
+        self._inject_temporarily(replica, "lost responses", settings)
 
     def gateway_errors(self, replica: Replica) -> None:
         settings: Json = dict(zip(("ErrorStatus", "ErrorType", "ErrorBody"), self.rng.choice(GATEWAY_ERRORS)))
         settings |= {"ErrorRate": self.rng.choice([0.2, 0.5, 1]), "SparesLeases": self.rng.random() < 0.7}
-        self._for_a_while(replica, "gateway errors", settings)
+        self._inject_temporarily(replica, "gateway errors", settings)
 
     def slow_server(self, replica: Replica) -> None:
-        self._for_a_while(replica, "slow API servers", {"Delay": self.rng.choice([0.5, 1.5, 4, 12])})
+        self._inject_temporarily(replica, "slow API servers", {"Delay": self.rng.choice([0.5, 1.5, 4, 12])})
 
     def slow_webhook(self, _: Replica) -> None:
         settings, seconds = {"WebhookDelay": self.rng.choice([1, 4, 12])}, self.rng.choice([2, 5, 10])
         for replica in self.world.replicas.values():
-            self._for_a_while(replica, "a slow webhook", settings, seconds)
-            # The last slow write ends later.
+            self._inject_temporarily(replica, "a slow webhook", settings, seconds)
+            # A write that starts just before the fault ends is still delayed, so record a longer disturbance.
             self.world.history.disturb(replica.name).ended = time.monotonic() + seconds + settings["WebhookDelay"]
 
     def driver_timeouts(self, replica: Replica) -> None:
-        self._for_a_while(replica, "driver timeouts", {"TimeoutRate": self.rng.choice([0.3, 1])})
+        self._inject_temporarily(replica, "driver timeouts", {"TimeoutRate": self.rng.choice([0.3, 1])})
 
     def driver_errors(self, replica: Replica) -> None:
         if self.rng.random() < 0.5:
-            self._for_a_while(replica, "driver errors", {"FailureRate": self.rng.choice([0.3, 1])})
+            self._inject_temporarily(replica, "driver errors", {"FailureRate": self.rng.choice([0.3, 1])})
             return
         for each in self.world.replicas.values():
-            self._for_a_while(each, "the storage is over its quota", {"OverQuota": True}, 20)
+            self._inject_temporarily(each, "the storage is over its quota", {"OverQuota": True}, 20)
 
     def driver_not_ready(self, replica: Replica) -> None:
-        self._for_a_while(replica, "the driver is not ready", {"Unready": True})
+        self._inject_temporarily(replica, "the driver is not ready", {"Unready": True})
 
     def kill_driver(self, replica: Replica) -> None:
         replica.driver_kills.append(time.monotonic())
-        self._for_a_while(replica, "the driver is killed", {"Killed": True}, self.rng.choice([0.5, 3, 14]))
+        self._inject_temporarily(replica, "the driver is killed", {"Killed": True}, self.rng.choice([0.5, 3, 14]))
 
     def kill_controllers(self, replica: Replica) -> None:
         number = self.rng.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGTERM])
         containers = self.rng.choice([replica.pod.containers, [self.rng.choice(replica.pod.containers)]])
-        self._for_a_while(replica, f"{number.name} for {', '.join(it.log.stem for it in containers)}", {}, 0)
+        self._inject_temporarily(
+            replica, f"{number.name} for {', '.join(container.log.stem for container in containers)}", {}, 0
+        )
         for container in containers:
             container.kill(number)
 
-    def _victim(self) -> Replica:
-        """Mostly a leader."""
+    def _choose_replica(self) -> Replica:
+        """Chooses the replica that gets a fault. It prefers a replica that holds a Lease."""
         leader = self.world.replicas.get(self.world.gateway.leader(self.rng.choice(self.world.roles)))
         anyone = self.rng.choice(list(self.world.replicas.values()))
         return leader if self.rng.random() < 0.8 and leader else anyone
 
-    def _for_a_while(self, replica: Replica, what: str, settings: Json, seconds: float | None = None) -> None:
+    def _inject_temporarily(self, replica: Replica, what: str, settings: Json, seconds: float | None = None) -> None:
         seconds = self.rng.choice([2, 5, 10, 20]) if seconds is None else seconds
-        self.world.later(seconds, self._begin(replica, what, settings))
+        self.world.schedule(seconds, self._begin(replica, what, settings))
 
     def _begin(self, replica: Replica, what: str, settings: Json) -> Callable[[], None]:
-        """Returns a function that ends the fault."""
+        """Starts a fault on a replica, and returns a function that ends the fault."""
         history, active = self.world.history, self._active[replica.name]
         shown = " ".join(f"{key}={value}" for key, value in settings.items() if key != "ErrorBody")
         history.note(f"fault   {replica.name}: {what} {shown}", is_general=True)
@@ -207,34 +216,42 @@ class Faults:
         )
 
     def _intercept(self, replica: Replica, call: Call, carry_out: Callable[[], Json]) -> Json:
-        """As the CSI specification asks, only one call at a time works on a disk or a snapshot."""
+        """Handles a CSI call, and injects the replica's active driver faults.
+
+        As the CSI specification suggests, a concurrent call that changes the same disk or snapshot gets ABORTED.
+        """
         storage, request = self.world.storage, call.request
         if not replica.driver.is_ready:
-            raise Refusal("UNAVAILABLE", "the driver is not ready")
+            raise DriverError("UNAVAILABLE", "the driver is not ready")
         if call.method.startswith(("List", "Get")):
-            return self._misbehave(replica, call, carry_out, may_fail_finally=True)
+            return self._apply_with_faults(replica, call, carry_out, may_fail_finally=True)
         with storage.lock:
             target = storage.disks.get(request.get("volume_id", "")) or storage.snapshots.get(
                 request.get("snapshot_id", "")
             )
             name = request.get("name") or (target.name if target else "")
-            exists = any(it.name == name for it in (*storage.disks.values(), *storage.snapshots.values()))
+            exists = any(item.name == name for item in (*storage.disks.values(), *storage.snapshots.values()))
             hangs = call.method == "CreateVolume" and not exists and self.world.is_dead(preferred_zone(call))
             hangs |= self._fails_in("driver", name)
             if name in self.busy:
-                raise Refusal("ABORTED", f"another call is running for {name}")
+                raise DriverError("ABORTED", f"another call is running for {name}")
             if name and not hangs:
                 self.busy.add(name)
         if hangs:
             time.sleep(TIMEOUT + 0.5)
-            raise Refusal("DEADLINE_EXCEEDED", "no response from the node")
+            raise DriverError("DEADLINE_EXCEEDED", "no response from the node")
         try:
-            # A final error of a call that creates something promises that this thing does not exist.
-            return self._misbehave(replica, call, carry_out, may_fail_finally=not (exists and "name" in request))
+            # Inject no final error into a create call whose disk or snapshot already exists. A final error tells the
+            # caller that nothing was created.
+            return self._apply_with_faults(
+                replica, call, carry_out, may_fail_finally=not (exists and "name" in request)
+            )
         finally:
             self.busy.discard(name)
 
-    def _misbehave(self, replica: Replica, call: Call, carry_out: Callable[[], Json], may_fail_finally: bool) -> Json:
+    def _apply_with_faults(
+        self, replica: Replica, call: Call, carry_out: Callable[[], Json], may_fail_finally: bool
+    ) -> Json:
         rng, settings = self._call_rng, self._settings(replica)
         times_out, fails = (rng.random() < settings.get(rate, 0) for rate in ("TimeoutRate", "FailureRate"))
         fails |= "OverQuota" in settings and call.method in NEEDS_QUOTA
@@ -248,8 +265,8 @@ class Faults:
             response = carry_out()
         time.sleep(duration - before)
         if times_out:
-            raise Refusal("DEADLINE_EXCEEDED", "injected timeout")
+            raise DriverError("DEADLINE_EXCEEDED", "injected timeout")
         if fails:
             final = ["INTERNAL", "INTERNAL", "RESOURCE_EXHAUSTED"] if may_fail_finally and not has_effect else []
-            raise Refusal(rng.choice(UNKNOWN_OUTCOMES + final), "injected error")
+            raise DriverError(rng.choice(UNKNOWN_OUTCOMES + final), "injected error")
         return response

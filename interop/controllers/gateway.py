@@ -1,4 +1,7 @@
-"""Controls the gateway between the replicas of one seed and the API servers, and follows who holds the Leases."""
+"""Controls the gateway, a proxy that injects faults between the controllers and the API servers.
+
+The gateway also reports writes to Leases, from which this module tracks the leaders.
+"""
 
 import json
 import subprocess
@@ -14,8 +17,8 @@ from harness.cluster import WORK
 
 
 @dataclass
-class Term:
-    """The time from which a replica holds a Lease. No replica means that the Lease is free."""
+class LeaseTerm:
+    """A period in which one replica holds a Lease. `replica` is empty for a period in which nobody holds it."""
 
     replica: str
     began: float
@@ -25,12 +28,12 @@ class Gateway:
     def __init__(self, replicas: Sequence[str], servers: Sequence[int], history: History) -> None:
         self._history = history
         self._servers, self._keeps_connections = list(servers), False
-        # By replica: the fields of `faults` in programs/go/gateway
+        # Maps each replica's name to its fault settings, which are the fields of `faults` in programs/go/gateway.
         self._faults: dict[str, Json] = {replica: {} for replica in replicas}
-        # By the role of the controller
-        self.terms: dict[str, list[Term]] = {}
+        # Maps each controller, such as "attacher", to the successive holders of its Lease.
+        self.terms: dict[str, list[LeaseTerm]] = {}
         self._versions: dict[str, int] = {}
-        # The replica of each holder identity
+        # Maps each `holderIdentity` of a Lease to the name of the replica that uses this identity.
         self._replicas = {"": ""}
         command = [GATEWAY, "serve", WORK / "apiserver.crt", WORK / "apiserver.key", *replicas]
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -45,7 +48,10 @@ class Gateway:
         self._send()
 
     def use_servers(self, ports: Sequence[int], *, keeps_connections: bool = False) -> None:
-        """Says which servers get new connections, and whether the other server keeps its connections."""
+        """Routes new connections to the API servers on `ports`.
+
+        With `keeps_connections`, existing connections to the other API server stay open.
+        """
         if (list(ports), keeps_connections) != (self._servers, self._keeps_connections):
             self._servers, self._keeps_connections = list(ports), keeps_connections
             self._send()
@@ -71,10 +77,10 @@ class Gateway:
     def _see_lease(self, writer: str, lease: Json) -> None:
         name, version = lease["metadata"]["name"], int(lease["metadata"]["resourceVersion"])
         role = name.split("-")[1] if name.startswith("external-") else "provisioner"
-        # The first write with a new identity comes from the replica that has this identity.
+        # A new `holderIdentity` belongs to the replica that first writes it into a Lease.
         holder = self._replicas.setdefault(field(lease, "spec", "holderIdentity") or "", writer)
         if version > self._versions.get(role, 0):
             self._versions[role] = version
             if holder != self.leader(role):
-                self.terms.setdefault(role, []).append(Term(holder, time.monotonic()))
+                self.terms.setdefault(role, []).append(LeaseTerm(holder, time.monotonic()))
                 self._history.note(f"lease   {role}: {holder or 'free'}", is_general=True)

@@ -1,4 +1,4 @@
-"""What happened in a seed, and which invariants it has violated."""
+"""Records the events, faults and invariant violations of one seed, and formats them for reports."""
 
 import math
 import time
@@ -20,21 +20,21 @@ INVARIANTS = [
     "leaks",
     "handover",
 ]
-# Seconds without a fault in which a replica is expected to finish what it knows about
-CALM = 12
+# The fault-free seconds that a replica gets to notice changes and finish its pending work
+CATCH_UP_TIME = 12
 
 
 @dataclass(frozen=True)
 class Problem:
     invariant: str
     text: str
-    # The names and IDs whose history explains it
+    # The names and IDs of the affected objects. The report shows the history lines that mention them.
     subjects: tuple[str, ...] = ()
 
 
 @dataclass
 class Disturbance:
-    """The time during which a replica had a fault. No replica means all replicas."""
+    """A period in which a fault affected a replica. An empty `replica` means that it affected all replicas."""
 
     replica: str
     began: float
@@ -43,11 +43,12 @@ class Disturbance:
 
 @dataclass
 class History:
-    # The time, the text, and whether the line matters for all objects
+    # The log of events. Each entry has the time, the text, and whether every report shows it, regardless of the object.
     lines: list[tuple[float, str, bool]] = field(default_factory=list)
     disturbances: list[Disturbance] = field(default_factory=list)
     violations: list[Problem] = field(default_factory=list)
-    # When a busy machine did not run the test. Its records are late then, and its driver does not respond.
+    # The periods in which the test got no CPU time. They delay recorded timestamps and the simulated
+    # driver's responses.
     stalls: list[Disturbance] = field(default_factory=list)
 
     def record_stalls(self) -> NoReturn:
@@ -58,9 +59,9 @@ class History:
                 self.stalls.append(Disturbance("", before, after))
                 self.note(f"stall   the machine has not run the test for {after - before:.1f} s", is_general=True)
 
-    def slack(self, at: float) -> float:
-        """The seconds by which the records around a time can be late."""
-        return 2 + sum(it.ended - it.began for it in self.stalls if it.began - 10 < at < it.ended + 10)
+    def tolerance(self, at: float) -> float:
+        """Returns by how many seconds a timestamp near `at` can be late, including any stalls of the test process."""
+        return 2 + sum(stall.ended - stall.began for stall in self.stalls if stall.began - 10 < at < stall.ended + 10)
 
     def note(self, text: str, *, is_general: bool = False) -> None:
         self.lines.append((time.monotonic(), text, is_general))
@@ -73,19 +74,22 @@ class History:
         self.disturbances.append(disturbance := Disturbance(replica, time.monotonic()))
         return disturbance
 
-    def end_of_calm(self, replica: str, start: float) -> float:
-        """When a replica has first had `CALM` seconds without a fault after `start`."""
-        for it in sorted([*self.disturbances, *self.stalls], key=lambda it: it.began):
-            if it.replica in (replica, "") and it.began < start + CALM:
-                start = max(start, it.ended)
-        return start + CALM
+    def caught_up_at(self, replica: str, start: float) -> float:
+        """Returns the first time after `start` at which a replica has run for `CATCH_UP_TIME` without a fault."""
+        for disturbance in sorted([*self.disturbances, *self.stalls], key=lambda disturbance: disturbance.began):
+            if disturbance.replica in (replica, "") and disturbance.began < start + CATCH_UP_TIME:
+                start = max(start, disturbance.ended)
+        return start + CATCH_UP_TIME
 
     def format(self, calls: Iterable[Call], subjects: Collection[str] | None = None) -> list[str]:
-        """The lines that mention one of the subjects, or all. Times are in UTC, as in the logs."""
+        """Returns the events and CSI calls as lines with UTC timestamps, in chronological order.
+
+        With `subjects`, it returns only general events and the lines that mention one of these names or IDs.
+        """
         offset = time.time() - time.monotonic()
         return [
             f"{time.strftime('%H:%M:%S', time.gmtime(at + offset))}.{int((at + offset) % 1 * 100):02} {text}"
-            for at, text, is_general in sorted([*self.lines, *((it.began, _describe(it), False) for it in calls)])
+            for at, text, is_general in sorted([*self.lines, *((call.began, _describe(call), False) for call in calls)])
             if subjects is None or is_general or any(subject in text for subject in subjects)
         ]
 
@@ -97,7 +101,7 @@ def preferred_zone(call: Call) -> str:
 
 def _describe(call: Call) -> str:
     names = ("name", "volume_id", "source_volume_id", "snapshot_id", "node_id")
-    arguments = [*(call.request.get(it) for it in names), preferred_zone(call)]
+    arguments = [*(call.request.get(name) for name in names), preferred_zone(call)]
     result = "running" if call.ended is None else f"{call.code} after {call.ended - call.began:.1f} s"
     details = [
         get(call.response, "volume", "volume_id") or get(call.response, "snapshot", "snapshot_id"),

@@ -1,4 +1,4 @@
-"""Plays the scheduler, the attach/detach controller, the kubelets, and an operator who clears what is stuck."""
+"""Simulates the scheduler, the attach/detach controller, the kubelets, and an operator who removes stuck objects."""
 
 import random
 import time
@@ -11,15 +11,15 @@ from controllers.view import (
     PVC,
     SELECTED_NODE,
     SNAPSHOT,
-    claim_uid,
     finalizers,
     handle,
     is_live,
     is_retained,
     name,
     phase,
+    pvc_uid,
     selected_node,
-    short,
+    short_name,
     uid,
     zone,
 )
@@ -33,12 +33,12 @@ class Kubernetes:
     def __init__(self, world: World) -> None:
         self.world, self.view = world, world.view
         self.rng = random.Random(f"kubernetes {world.plan.seed}")
-        # The node of the pod that uses a PVC, by the PVC's UID. There are no Pod objects.
+        # Maps a PVC's UID to the node of the simulated pod that uses the PVC. The test creates no Pod objects.
         self.pods: dict[str, str] = {}
-        # When the kubelet has unmounted a volume that no pod needs, by the VolumeAttachment's UID
-        self._unmounted: dict[str, float] = {}
-        # When the attach/detach controller notices that a VolumeAttachment is missing, by its name
-        self.noticed: dict[str, float] = {}
+        # Maps the UID of an unneeded VolumeAttachment to the time at which the simulated kubelet finishes unmounting.
+        self._unmount_times: dict[str, float] = {}
+        # Maps a removed VolumeAttachment's name to the time from which the attach/detach controller may recreate it.
+        self.recreation_times: dict[str, float] = {}
 
     def step(self) -> None:
         for part in (self._schedule, self._attach_and_detach, self._remove_unbound_pvs):
@@ -46,7 +46,7 @@ class Kubernetes:
                 part()
 
     def wanted_attachments(self) -> dict[str, tuple[Json, str]]:
-        """The PV and the node of each VolumeAttachment that a pod needs, by its name."""
+        """Returns a map from the name of each VolumeAttachment that a pod needs to its PV and node."""
         wanted = {}
         for pvc in self.view.all(PVC):
             pv, node = self.view.get(PV, pvc["spec"].get("volumeName")), self.pods.get(uid(pvc))
@@ -54,8 +54,8 @@ class Kubernetes:
                 wanted[self.world.attachment_name(handle(pv), node)] = pv, node
         return wanted
 
-    def tidy_up(self) -> None:
-        """Removes what cannot converge because of what users have done."""
+    def remove_stuck_objects(self) -> None:
+        """Removes the objects that only an operator can clean up, such as a pending clone whose source was deleted."""
         world, view = self.world, self.view
         for pvc in view.all(PVC):
             source = pvc["spec"].get("dataSource")
@@ -66,13 +66,17 @@ class Kubernetes:
                 and not self._can_copy(source["kind"], source["name"])
             ):
                 self._remove(PVC, pvc, "its source is gone")
-            # After a forced deletion of a VolumeSnapshot, the snapshot-controller does not remove its finalizer.
-            sources = [it["spec"]["source"]["persistentVolumeClaimName"] for it in view.all(SNAPSHOT) if _waits(it)]
+            # After a VolumeSnapshot is force-deleted, the snapshot-controller leaves its finalizer on the source PVC.
+            sources = [
+                snapshot["spec"]["source"]["persistentVolumeClaimName"]
+                for snapshot in view.all(SNAPSHOT)
+                if _is_unready(snapshot)
+            ]
             if not is_live(pvc) and SOURCE_PROTECTION in finalizers(pvc) and name(pvc) not in sources:
-                others = [it for it in finalizers(pvc) if it != SOURCE_PROTECTION]
+                others = [finalizer for finalizer in finalizers(pvc) if finalizer != SOURCE_PROTECTION]
                 self._change(PVC, pvc, {"finalizers": others}, "remove the finalizer of the snapshot-controller from")
         for snapshot in view.all(SNAPSHOT):
-            if is_live(snapshot) and _waits(snapshot) and not self._can_snapshot(snapshot):
+            if is_live(snapshot) and _is_unready(snapshot) and not self._can_snapshot(snapshot):
                 self._remove(SNAPSHOT, snapshot, "its source is gone")
             status = view.get(CONTENT, f"snapcontent-{uid(snapshot)}").get("status", {})
             if is_live(snapshot) and "error" in status and f"snapshot-{uid(snapshot)}" in world.lost_snapshots:
@@ -88,7 +92,12 @@ class Kubernetes:
             if phase(pv) == "Released" and not world.is_central and world.is_dead(zone(pv)):
                 world.history.note(f"user    force-delete {PV} {name(pv)}: its node is dead")
                 world.force_delete(PV, pv)
-            elif phase(pv) == "Released" and is_retained(pv) and is_live(pv) and all(map(is_retained, view.twins(pv))):
+            elif (
+                phase(pv) == "Released"
+                and is_retained(pv)
+                and is_live(pv)
+                and all(map(is_retained, view.other_pvs_of_disk(pv)))
+            ):
                 self._remove(PV, pv, "it is released")
 
     def _schedule(self) -> None:
@@ -105,7 +114,7 @@ class Kubernetes:
 
     def _remove_unbound_pvs(self) -> None:
         for pv in self.view.all(PV):
-            if is_live(pv) and not claim_uid(pv):
+            if is_live(pv) and not pvc_uid(pv):
                 self._remove(PV, pv, "its PVC has another PV")
 
     def _mount_and_unmount(self, wanted: dict[str, tuple[Json, str]]) -> None:
@@ -125,18 +134,20 @@ class Kubernetes:
         self._mount_and_unmount(wanted)
         for attachment in filter(is_live, existing):
             if name(attachment) in wanted:
-                self._unmounted.pop(uid(attachment), None)
+                self._unmount_times.pop(uid(attachment), None)
                 continue
             delay = self.rng.choice([0, self.rng.uniform(0, 6)])
-            if self._unmounted.setdefault(uid(attachment), time.monotonic() + delay) <= time.monotonic():
+            if self._unmount_times.setdefault(uid(attachment), time.monotonic() + delay) <= time.monotonic():
                 self._remove(ATTACHMENT, attachment, "no pod needs it")
         names = set(map(name, existing))
         for attachment, (pv, node) in wanted.items():
-            if time.monotonic() < self.noticed.get(attachment, 0):
+            if time.monotonic() < self.recreation_times.get(attachment, 0):
                 continue
-            # A ReadWriteOnce volume has to leave its last node first.
-            if names.isdisjoint(self.world.attachment_name(handle(pv), it) for it in self.world.nodes):
-                self.world.history.note(f"user    create {ATTACHMENT} {short(attachment)} of {handle(pv)} on {node}")
+            # A ReadWriteOnce volume must be detached from its previous node before it is attached to another node.
+            if names.isdisjoint(self.world.attachment_name(handle(pv), node_name) for node_name in self.world.nodes):
+                self.world.history.note(
+                    f"user    create {ATTACHMENT} {short_name(attachment)} of {handle(pv)} on {node}"
+                )
                 source = {"persistentVolumeName": name(pv)}
                 spec = {"attacher": self.world.driver_name, "nodeName": node, "source": source}
                 self.world.create(ATTACHMENT, attachment, spec=spec)
@@ -154,15 +165,17 @@ class Kubernetes:
             return False
         return self._can_copy(PVC, snapshot["spec"]["source"]["persistentVolumeClaimName"])
 
-    def _remove(self, kind: str, it: Json, reason: str) -> None:
-        self.world.history.note(f"user    delete {kind} {short(name(it))}: {reason}")
-        self.world.delete(kind, it)
+    def _remove(self, kind: str, item: Json, reason: str) -> None:
+        self.world.history.note(f"user    delete {kind} {short_name(name(item))}: {reason}")
+        self.world.delete(kind, item)
 
-    def _change(self, kind: str, it: Json, metadata: Json, what: str) -> None:
-        self.world.history.note(f"user    {what} {kind} {name(it)}")
+    def _change(self, kind: str, item: Json, metadata: Json, what: str) -> None:
+        self.world.history.note(f"user    {what} {kind} {name(item)}")
         with unless_outdated(self.world.history):
-            self.world.patch(kind, it, {"metadata": metadata | {"resourceVersion": it["metadata"]["resourceVersion"]}})
+            self.world.patch(
+                kind, item, {"metadata": metadata | {"resourceVersion": item["metadata"]["resourceVersion"]}}
+            )
 
 
-def _waits(snapshot: Json) -> bool:
+def _is_unready(snapshot: Json) -> bool:
     return not field(snapshot, "status", "readyToUse")

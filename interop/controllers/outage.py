@@ -1,7 +1,7 @@
-"""Cuts the second API server from etcd, for the seeds that ask for it.
+"""Disconnects the second API server from etcd, for the seeds whose plan includes this outage.
 
-All seeds share the servers, so these seeds start as a group and have their outage together. The gateways of the other
-seeds avoid the server meanwhile. The command and the seeds communicate through files.
+All seeds share the API servers, so these seeds start as a group and have their outage together. The other seeds use
+only the first API server meanwhile. The `run` script and the seeds' processes communicate through files.
 """
 
 import time
@@ -13,17 +13,17 @@ from harness.cluster import WORK
 from harness.control_plane import is_ready
 
 ANNOUNCED, CUT = WORK / "outage-announced", WORK / "outage-cut"
-# Seconds in which the other seeds leave the server
+# The seconds between the announcement and the outage, in which unaffected seeds switch to the first API server
 NOTICE = 3
 
 
 def request(seed: int) -> None:
-    """Says that a seed has reached the time of its outage."""
+    """Tells the `run` script that this seed is ready for the etcd outage to begin."""
     (WORK / f"outage-{seed}").touch()
 
 
 def usable_servers() -> list[int]:
-    """The ports for a seed that is not in the group."""
+    """Returns the ports of the API servers that no announced etcd outage affects."""
     return PORTS[:1] if ANNOUNCED.exists() else PORTS
 
 

@@ -1,10 +1,11 @@
-"""What a seed decides before it starts: how the controllers are deployed, and the mix of operations and faults."""
+"""Derives a test plan from a seed: how the controllers are deployed, and how often each operation and fault occurs."""
 
 import random
 from dataclasses import dataclass
 from enum import Enum
 
-# How often each operation and fault is chosen, before a seed changes the mix
+# The base weights for choosing an operation. Each seed multiplies these weights, and those in `FAULTS`, by
+# random factors.
 OPERATIONS = {
     "create_pvc": 10,
     "delete_pvc": 3,
@@ -77,28 +78,28 @@ class Plan:
     # The mean seconds between two operations, and between two faults
     operation_interval: float
     fault_interval: float
-    # Faults that outlast the others. Work has to go on in spite of them.
+    # These four faults continue after the other faults have ended. The controllers must converge despite them.
     loses_etcd: bool
     stays_slow: bool
     stays_unready: bool
     webhook_dies: bool
-    # Whether a webhook changes an annotation at each write of the controllers
+    # Whether a mutating webhook adds a timestamp annotation to the storage objects that the controllers write
     webhook_stamps: bool
     # Whether the storage refuses to attach a disk to a second machine
     is_exclusive: bool
     # Seconds until a snapshot is ready
     upload_time: float
-    # What fails for a burst of PVCs while the other volumes have to make progress: "webhook", "driver" or nothing
+    # The component that makes provisioning fail for a burst of PVCs: "webhook", "driver", or empty for no burst
     burst_fails_in: str
 
     @classmethod
     def of(cls, seed: int, *, upstream: bool = False) -> "Plan":
-        """The upstream sidecars get the same plan, in the closest layout that they have."""
+        """Returns the plan of a seed. With `upstream`, sidecars replace our agent, which upstream does not have."""
         rng = random.Random(f"plan {seed}")
         [layout] = rng.choices(list(Layout), [2, 3, 3, 1, 1])
         if upstream:
             layout = Layout.NODE_SIDECARS if layout.is_on_nodes else Layout.SIDECARS
-        # Leaving kinds out makes room for long chains of the others.
+        # Each seed disables some operations, so that long sequences of the remaining operations become likely.
         operations = {
             name: weight * rng.choice([1, 1, 2] if name in ESSENTIAL_OPERATIONS else [0, 0, 1, 3])
             for name, weight in OPERATIONS.items()

@@ -1,4 +1,4 @@
-"""The invariants that hold at all times.
+"""Checks the safety invariants, which must hold even during faults.
 
 Only the Lease holder may change the storage, but a replica that lost the Lease may retry CreateVolume for a
 deleted PVC.
@@ -9,7 +9,7 @@ import time
 from itertools import pairwise
 
 from controllers.api import field
-from controllers.gateway import Term
+from controllers.gateway import LeaseTerm
 from controllers.history import Problem
 from controllers.storage import Call
 from controllers.view import (
@@ -23,12 +23,12 @@ from controllers.view import (
     is_live,
     is_retained,
     name,
-    short,
+    short_name,
     uid,
 )
 from controllers.world import FOREIGN_MACHINE, World
 
-# The controller that makes each call that changes something
+# Maps each CSI method that changes the storage to the controller that calls it.
 ROLES = {
     "CreateVolume": "provisioner",
     "DeleteVolume": "provisioner",
@@ -42,7 +42,10 @@ ROLES = {
 
 
 def check_call(world: World, call: Call) -> None:
-    """Checks a call before the storage carries it out. The view may be late, so the API server has the last word."""
+    """Records a violation if a CSI call is about to delete or detach a disk or snapshot that is still needed.
+
+    The cached objects may be stale, so the check reads the objects from the API server again.
+    """
     target = call.request.get("volume_id") or call.request.get("snapshot_id", "")
     match call.method:
         case "DeleteVolume":
@@ -59,26 +62,29 @@ def check_call(world: World, call: Call) -> None:
 
 
 def check_leaders(world: World) -> None:
-    """Each call has to come from the holder of the Lease."""
+    """Records a violation for each CSI call with which a replica tried to change the storage without the Lease."""
     if not world.is_central:
         return
     for call in list(world.storage.calls):
         if not (role := ROLES.get(call.method)):
             continue
-        slack, terms = world.history.slack(call.began), [*world.gateway.terms.get(role, []), Term("", math.inf)]
+        tolerance, terms = (
+            world.history.tolerance(call.began),
+            [*world.gateway.terms.get(role, []), LeaseTerm("", math.inf)],
+        )
         ends = [
-            following.began + slack
+            following.began + tolerance
             for term, following in pairwise(terms)
-            if term.replica == call.replica and term.began - slack < call.began
+            if term.replica == call.replica and term.began - tolerance < call.began
         ]
-        if not ends or (ends[-1] < call.began and not _is_repetition(world, call, ends[-1])):
+        if not ends or (ends[-1] < call.began and not _is_cleanup_retry(world, call, ends[-1])):
             target = _target(call)
             text = f"replica {call.replica} called {call.method} for {target} without the Lease"
             world.history.violate(Problem("leadership", text, (target,)))
 
 
 def check_backoff(world: World) -> None:
-    """A call that fails must not be repeated more than 20 times in 5 s."""
+    """Records a violation if a failing CSI call is sent more than 20 times within 5 s."""
     failures: dict[tuple[str, str], list[float]] = {}
     for call in list(world.storage.calls):
         if call.method in ROLES and call.code != "OK":
@@ -89,7 +95,7 @@ def check_backoff(world: World) -> None:
 
 
 def check_logs(world: World) -> None:
-    for container in (it for replica in world.replicas.values() for it in replica.pod.containers):
+    for container in (container for replica in world.replicas.values() for container in replica.pod.containers):
         for line in container.log.read_text(errors="replace").splitlines():
             if "panicked at" in line or line.startswith("panic: "):
                 world.history.violate(Problem("panic", f"{container.log.stem}: {line}"))
@@ -99,16 +105,17 @@ def _target(call: Call) -> str:
     return call.request.get("name") or call.request.get("volume_id") or call.request["snapshot_id"]
 
 
-def _is_repetition(world: World, call: Call, end_of_term: float) -> bool:
-    """A former leader may repeat a CreateVolume for a deleted PVC, to learn whether its first call made a disk.
+def _is_cleanup_retry(world: World, call: Call, end_of_term: float) -> bool:
+    """Returns whether `call` is a former leader's CreateVolume for a deleted PVC, which is allowed without the Lease.
 
-    That first call may not have reached the driver.
+    The former leader retries to learn whether its first call created a disk. That first call may not have reached the
+    driver, so this function does not look for it.
     """
     return call.method == "CreateVolume" and any(
-        f"pvc-{uid(life.object)}" == call.request["name"]
-        and life.began < end_of_term
-        and (life.deleted or math.inf) < call.began + world.history.slack(call.began)
-        for life in world.view.lives(PVC)
+        f"pvc-{uid(lifecycle.object)}" == call.request["name"]
+        and lifecycle.began < end_of_term
+        and (lifecycle.deleted or math.inf) < call.began + world.history.tolerance(call.began)
+        for lifecycle in world.view.lifecycles(PVC)
     )
 
 
@@ -116,24 +123,25 @@ def _user_of_disk(world: World, call: Call, id: str) -> str:
     disk = world.storage.disks.get(id)
     if not disk or disk.host != world.replicas[call.replica].driver.node_id:
         return ""
-    for known in (life.object for life in world.view.lives(PV) if handle(life.object) == id):
+    for known in (lifecycle.object for lifecycle in world.view.lifecycles(PV) if handle(lifecycle.object) == id):
         pv, claim = world.api.get(PV, name(known)), known["spec"]["claimRef"]
         if is_retained(known) and (handle(pv) == id or not is_handwritten(known)):
             return f"{PV} {name(known)} with the policy Retain"
         pvc = world.api.get(PVC, claim["name"])
         if handle(pv) == id and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
             return f"{PVC} {claim['name']}"
-    # The storage refuses to delete an attached disk. A provisioner can only know of attachments that it has seen.
+    # The storage refuses to delete an attached disk. The attempt is a violation only if the provisioner has had enough
+    # time to see the VolumeAttachment.
     names = {world.attachment_name(id, world.node_of(machine).name) for machine in set(disk.nodes)}
-    for life in (life for life in world.view.lives(ATTACHMENT) if name(life.object) in names):
-        is_known = world.history.end_of_calm(call.replica, life.began) < time.monotonic()
-        if is_known and uid(world.api.get(ATTACHMENT, name(life.object))) == uid(life.object):
-            return f"{ATTACHMENT} {short(name(life.object))}"
+    for lifecycle in (lifecycle for lifecycle in world.view.lifecycles(ATTACHMENT) if name(lifecycle.object) in names):
+        is_known = world.history.caught_up_at(call.replica, lifecycle.began) < time.monotonic()
+        if is_known and uid(world.api.get(ATTACHMENT, name(lifecycle.object))) == uid(lifecycle.object):
+            return f"{ATTACHMENT} {short_name(name(lifecycle.object))}"
     return ""
 
 
 def _user_of_snapshot(world: World, id: str) -> str:
-    for content in (life.object for life in world.view.lives(CONTENT)):
+    for content in (lifecycle.object for lifecycle in world.view.lifecycles(CONTENT)):
         if field(content, "status", "snapshotHandle") == id:
             reference = content["spec"]["volumeSnapshotRef"]
             snapshot = world.api.get(SNAPSHOT, reference["name"])
@@ -155,4 +163,4 @@ def _user_of_attachment(world: World, id: str, machine: str) -> str:
         return f"a pod on {machine}"
     attachment = world.api.get(ATTACHMENT, world.attachment_name(id, node.name))
     is_in_use = is_live(attachment) and field(attachment, "status", "attached")
-    return f"{ATTACHMENT} {short(name(attachment))}" if is_in_use else ""
+    return f"{ATTACHMENT} {short_name(name(attachment))}" if is_in_use else ""

@@ -24,16 +24,18 @@ from controllers.workload import Workload
 from controllers.world import World
 from harness.cluster import expect
 
-# Seconds of operations and faults. The faults that last begin at a random time before the last part.
+# Random operations and faults run for `DURATION` seconds. Long-lasting faults begin at least `LAST_PART`
+# seconds before the end.
 DURATION, LAST_PART = 45, 12
 TICK = 0.2
-# Seconds for which everything has to be in order before a seed believes it
-STABLE = 3
-# Seconds for which the controllers may still remove a leak that has an excuse
-PATIENCE = 10
-# Seconds that one recovery may wait for the PV binder
+# The seconds for which the checks must find no problem before the cluster counts as converged
+STABLE_TIME = 3
+# The seconds that the controllers get to clean up a tolerated leak, before the test removes the leak itself
+LEAK_GRACE_PERIOD = 10
+# The maximum seconds that one convergence check may spend waiting for Kubernetes' PV binder
 BINDER_LIMIT = 240
-# Seconds in which ordinary work has to finish while a burst of PVCs fails, and in which those PVCs get a warning
+# While a burst of PVCs fails, other operations must finish within `PROGRESS_LIMIT` seconds, and each failing PVC must
+# get a Warning event within `WARNING_LIMIT` seconds.
 PROGRESS_LIMIT, WARNING_LIMIT = 25, 60
 
 
@@ -44,7 +46,7 @@ class Seed:
         self.workload = Workload(world, self.kubernetes)
         self.faults = Faults(world, partial(safety.check_call, world))
         self.unavoidable: list[str] = []
-        # The longest time that a recovery took
+        # The longest time that the controllers have needed to converge, in seconds
         self.recovery = 0.0
         self._leaking_since: dict[Problem, float] = {}
 
@@ -57,9 +59,9 @@ class Seed:
             expect(time.monotonic() < deadline, "no replica took the Leases within 120 s")
             self._tick()
         self.workload.populate()
-        if self._recover("users have created their first PVCs") and self._survive_burst():
-            self._disturb()
-            world.run_agenda(completely=True)
+        if self._recover("users have created their first PVCs") and self._check_failing_burst():
+            self._run_operations_and_faults()
+            world.run_scheduled(completely=True)
             if self._recover("the faults stop"):
                 self.workload.delete_all()
                 self._recover("users have deleted all PVCs and VolumeSnapshots")
@@ -68,28 +70,35 @@ class Seed:
         safety.check_logs(world)
 
     def violations(self) -> list[Problem]:
-        return [it for it in self.history.violations if it.invariant not in self.ignored]
+        return [problem for problem in self.history.violations if problem.invariant not in self.ignored]
 
-    def _survive_burst(self) -> bool:
-        """Checks what happens while many PVCs fail. Returns whether everything converges afterwards."""
+    def _check_failing_burst(self) -> bool:
+        """Makes many PVCs fail at once, and checks that they get warnings and do not block other volumes.
+
+        Returns whether the cluster converges after these PVCs are deleted.
+        """
         world = self.world
         if not world.plan.burst_fails_in:
             return True
         self.workload.create_burst(BURST)
-        # Provisioning begins only when the PVCs have their nodes.
+        # Run the simulated scheduler, because these PVCs are provisioned only after a node is selected.
         self.kubernetes.step()
         burst = [pvc for pvc in world.view.all(PVC) if name(pvc).startswith(BURST)]
 
-        def silent() -> list[Problem]:
-            warned = {it["involvedObject"]["uid"] for it in world.api.items("Event", "fieldSelector=type=Warning")}
+        def missing_warnings() -> list[Problem]:
+            warned = {
+                event["involvedObject"]["uid"] for event in world.api.items("Event", "fieldSelector=type=Warning")
+            }
             names = [name(pvc) for pvc in burst if uid(pvc) not in warned]
-            return [Problem("progress", f"{PVC} {it} has no warning", (it,)) for it in names]
+            return [Problem("progress", f"{PVC} {pvc_name} has no warning", (pvc_name,)) for pvc_name in names]
 
         def delayed() -> list[Problem]:
             problems = convergence.problems(world, self.kubernetes)
-            return [Problem("progress", it.text, it.subjects) for it in problems if BURST not in it.text]
+            return [
+                Problem("progress", problem.text, problem.subjects) for problem in problems if BURST not in problem.text
+            ]
 
-        self._wait(f"a burst of PVCs fails in the {world.plan.burst_fails_in}", silent, WARNING_LIMIT)
+        self._wait(f"a burst of PVCs fails in the {world.plan.burst_fails_in}", missing_warnings, WARNING_LIMIT)
         self.workload.do_ordinary_work()
         self._wait("users work with other volumes", delayed, PROGRESS_LIMIT)
         self.faults.burst_fails_in = ""
@@ -97,7 +106,7 @@ class Seed:
             world.delete(PVC, pvc)
         return self._recover("users have deleted the burst")
 
-    def _disturb(self) -> None:
+    def _run_operations_and_faults(self) -> None:
         plan, start = self.world.plan, time.monotonic()
         rng = random.Random(f"times {plan.seed}")
         operation, fault, end = start, start + rng.uniform(0, 5), start + DURATION
@@ -117,19 +126,20 @@ class Seed:
             self._tick()
 
     def _recover(self, event: str) -> bool:
-        """Returns whether everything has converged in time."""
+        """Waits until all objects have converged and no leak remains. Returns false after a timeout."""
         return self._wait(event, self._problems, self.limit)
 
     def _wait(self, event: str, find_problems: Callable[[], list[Problem]], limit: float) -> bool:
         self.history.note(f"phase   {event}", is_general=True)
-        # On a busy machine, the backlog of the PV binder must not count as a failure.
+        # Time spent waiting for Kubernetes' PV binder does not count towards `limit`, because the binder is
+        # not under test.
         elapsed = binder_time = last_problem = 0.0
-        while elapsed < last_problem + STABLE:
+        while elapsed < last_problem + STABLE_TIME:
             start = time.monotonic()
             for _ in range(5):
                 self._tick()
-            self.kubernetes.tidy_up()
-            problems = [it for it in find_problems() if it.invariant not in self.ignored]
+            self.kubernetes.remove_stuck_objects()
+            problems = [problem for problem in find_problems() if problem.invariant not in self.ignored]
             if self.world.view.binder_backlog():
                 binder_time += time.monotonic() - start
                 expect(binder_time < BINDER_LIMIT, "the PV binder is too slow; try fewer --jobs")
@@ -152,10 +162,10 @@ class Seed:
         now = time.monotonic()
         with self.world.storage.lock:
             found = list(leaks.find(self.world))
-            self._leaking_since = {it.problem: self._leaking_since.get(it.problem, now) for it in found}
+            self._leaking_since = {leak.problem: self._leaking_since.get(leak.problem, now) for leak in found}
             for leak in found:
                 is_accepted = leak.excuse or "leaks" in self.ignored
-                if is_accepted and now > self._leaking_since[leak.problem] + PATIENCE:
+                if is_accepted and now > self._leaking_since[leak.problem] + LEAK_GRACE_PERIOD:
                     self.history.note(f"user    remove a leak: {leak.problem.text}: {leak.excuse or 'ignored'}")
                     self.unavoidable += filter(None, [leak.excuse])
                     leak.remove()
@@ -164,7 +174,7 @@ class Seed:
         return problems + list(convergence.problems(self.world, self.kubernetes))
 
     def _tick(self) -> None:
-        self.world.run_agenda()
+        self.world.run_scheduled()
         self.faults.step()
         self.kubernetes.step()
         time.sleep(TICK)
@@ -172,17 +182,17 @@ class Seed:
 
 def report(seed: Seed) -> str:
     world, violations = seed.world, seed.violations()
-    lines = [f"{it.invariant}: {it.text}" for it in violations]
+    lines = [f"{problem.invariant}: {problem.text}" for problem in violations]
     history = world.history.format(world.storage.calls, world.view.related(violations[0].subjects))
     lines += ["", "The history of the first violation:", *_without_repetitions(history)]
-    for container in (it for replica in world.replicas.values() for it in replica.pod.containers):
+    for container in (container for replica in world.replicas.values() for container in replica.pod.containers):
         tail = container.log.read_text(errors="replace").splitlines()[-8:]
         lines += ["", f"The end of {container.log.name}:", *(line[:300] for line in tail)]
     return "\n".join(lines) + "\n"
 
 
 def _without_repetitions(history: list[str]) -> list[str]:
-    """Leaves out the calls and requests that have had the same result four times."""
+    """Returns the history with at most four repetitions of each CSI call or API request that has the same result."""
     counts: dict[str, int] = {}
     lines = []
     for line in history:
@@ -205,7 +215,7 @@ def main(number: str, directory_name: str, limit: str, controllers: str, *ignore
             (directory / "report.txt").write_text(report(seed))
         world.close()
     result = {
-        "violations": [[it.invariant, it.text] for it in seed.violations()],
+        "violations": [[problem.invariant, problem.text] for problem in seed.violations()],
         "unavoidable": seed.unavoidable,
         "operations": seed.workload.count,
         "faults": seed.faults.count,
@@ -216,7 +226,7 @@ def main(number: str, directory_name: str, limit: str, controllers: str, *ignore
 
 
 def _abort(error: threading.ExceptHookArgs) -> None:
-    """Without one of its threads, a seed would check a view that no longer changes."""
+    """Exits the process when a thread raises an exception. After a failed watch, the test would check stale objects."""
     traceback.print_exception(error.exc_value)
     os._exit(2)
 
@@ -227,5 +237,5 @@ if __name__ == "__main__":
         main(*sys.argv[1:])
     except Exception:  # noqa: BLE001
         traceback.print_exc()
-    # The threads of the driver would delay the exit.
+    # Exit immediately, because a normal exit would wait for the driver's gRPC threads.
     os._exit(0)

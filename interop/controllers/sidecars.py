@@ -16,7 +16,7 @@ RESTART_DELAY = 2
 
 
 class Container:
-    """A process with the host name of its pod. It is restarted when it exits, as the kubelet does."""
+    """A simulated container: a process that has its pod's host name, and is restarted whenever it exits."""
 
     def __init__(self, pod: str, command: Sequence[Argument], log: Path, environment: Mapping[str, str]) -> None:
         self.pod, self.log = pod, log
@@ -29,12 +29,12 @@ class Container:
         threading.Thread(target=self._restart_on_exit, daemon=True).start()
 
     def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Sends a signal. The container is then restarted."""
+        """Sends a signal to the process. If the process exits, it is restarted."""
         with self._lock:
             self._process.send_signal(number)
 
     def stop(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Ends the container for good. As in a pod, the process is killed if it ignores the signal for 30 s."""
+        """Stops the container without a restart. As in a pod, the process is killed if it still runs after 30 s."""
         with self._lock:
             self._is_stopped = True
             self._process.send_signal(number)
@@ -61,7 +61,7 @@ class Container:
 
 
 class Pod:
-    """The containers beside one replica of a driver. Their logs are `POD-ROLE.log` in `logs`."""
+    """The sidecar containers of one driver replica. Each container logs to `POD-ROLE.log` in the directory `logs`."""
 
     def __init__(
         self, name: str, namespace: str, socket: Path, logs: Path, kubeconfig: Path = KUBECONFIG, node: str = ""
@@ -71,7 +71,10 @@ class Pod:
         self.containers: list[Container] = []
 
     def sidecar(self, role: str, *flags: str, upstream: bool = False) -> Container:
-        """Starts csi-provisioner or another of `ROLES`: ours under that name, or the upstream one."""
+        """Starts the sidecar `csi-ROLE`, such as csi-provisioner.
+
+        `upstream` selects upstream's binary instead of ours.
+        """
         program = (BUILT if upstream else OURS.parent) / f"csi-{role}"
         return self._start(role, program, f"--csi-address={self.socket}", *flags)
 

@@ -14,8 +14,8 @@ from controllers.api import Json
 GIB = 1 << 30
 
 
-class Refusal(Exception):
-    """An error of the driver, with the name of a gRPC code."""
+class DriverError(Exception):
+    """An error that the simulated driver returns. `code` is the name of a gRPC code, such as "NOT_FOUND"."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{code}: {message}")
@@ -24,20 +24,20 @@ class Refusal(Exception):
 
 @dataclass(eq=False)
 class Call:
-    """A call of the driver. Times are those of `time.monotonic`."""
+    """The record of one CSI call that the driver has received. All times come from `time.monotonic`."""
 
     replica: str
     method: str
     request: Json
     began: float
-    # When the caller stops waiting
+    # The time at which the caller's gRPC timeout expires
     deadline: float
     ended: float | None = None
     code: str = ""
     response: Json | None = None
-    # When the storage carried it out. A call can fail after that.
+    # The time at which the call took effect in the storage. The driver can still return an error afterwards.
     applied: float | None = None
-    # Whether the caller was still waiting at the end
+    # Whether the caller was still waiting when the driver responded
     is_answered: bool = False
 
 
@@ -47,14 +47,14 @@ class Disk:
     name: str
     size: int
     parameters: Json = field(default_factory=dict)
-    # The mutable parameters
+    # The disk's mutable parameters, which come from a VolumeAttributesClass
     attributes: Json = field(default_factory=dict)
-    # The segments of its topology; empty if each node can reach it
+    # The topology segments from which the disk is accessible. Empty if every node can access the disk.
     topology: Json = field(default_factory=dict)
     source: Json | None = None
-    # The node ID, if only the driver on that node sees the disk
+    # For a local disk, the ID of its node. Empty if all replicas of the driver can see the disk.
     host: str = ""
-    # The IDs of the nodes that it is attached to
+    # The IDs of the nodes to which the disk is attached
     nodes: set[str] = field(default_factory=set)
 
 
@@ -69,7 +69,10 @@ class Snapshot:
 
 
 class Storage:
-    """What all replicas of a driver share. IDs are opaque, and a name that is used again gets a new ID."""
+    """The simulated storage system that all replicas of a driver share.
+
+    The IDs of disks and snapshots are opaque. A disk that is recreated with the same name gets a new ID.
+    """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
@@ -88,11 +91,14 @@ class Storage:
             return disk
 
     def apply(self, call: Call, host: str = "", topology: Json | None = None) -> Json:
-        """Carries out a call. A driver on a node passes its node ID and topology, and sees only that node's disks."""
+        """Applies a CSI call to the storage, and returns the response or raises a `DriverError`.
+
+        A driver with local disks passes its node ID as `host`, and its topology. It sees only that node's disks.
+        """
         request = call.request
         with self.lock:
             if request.get("node_id") in self.deleted_machines:
-                raise Refusal("INTERNAL", f"no machine {request['node_id']}")
+                raise DriverError("INTERNAL", f"no machine {request['node_id']}")
             match call.method:
                 case "CreateVolume":
                     response = {"volume": _volume(self._create(request, host, topology))}
@@ -101,7 +107,7 @@ class Storage:
                 case "ControllerPublishVolume":
                     disk = self._disk(request["volume_id"], host)
                     if self.is_exclusive and (others := disk.nodes - {request["node_id"]}):
-                        raise Refusal("FAILED_PRECONDITION", f"{disk.id} is attached to {min(others)}")
+                        raise DriverError("FAILED_PRECONDITION", f"{disk.id} is attached to {min(others)}")
                     disk.nodes.add(request["node_id"])
                     response = {"publish_context": {"device": f"/dev/{disk.id}"}}
                 case "ControllerUnpublishVolume":
@@ -118,7 +124,8 @@ class Storage:
                 case "ListVolumes":
                     disks = [disk for disk in self.disks.values() if disk.host == host]
                     entries = [
-                        {"volume": _volume(it), "status": {"published_node_ids": sorted(it.nodes)}} for it in disks
+                        {"volume": _volume(disk), "status": {"published_node_ids": sorted(disk.nodes)}}
+                        for disk in disks
                     ]
                     response = {"entries": entries}
                 case "GetCapacity":
@@ -129,27 +136,31 @@ class Storage:
                     self.snapshots.pop(request["snapshot_id"], None)
                     response = {}
                 case "ListSnapshots":
-                    found = [it for it in self.snapshots.values() if request.get("snapshot_id", it.id) == it.id]
-                    response = {"entries": [{"snapshot": _snapshot(it)} for it in found]}
+                    found = [
+                        snapshot
+                        for snapshot in self.snapshots.values()
+                        if request.get("snapshot_id", snapshot.id) == snapshot.id
+                    ]
+                    response = {"entries": [{"snapshot": _snapshot(snapshot)} for snapshot in found]}
                 case _:
-                    raise Refusal("UNIMPLEMENTED", call.method)
+                    raise DriverError("UNIMPLEMENTED", call.method)
             call.applied, call.response = time.monotonic(), response
             return response
 
     def _create(self, request: Json, host: str, topology: Json | None) -> Disk:
         size = int(request.get("capacity_range", {}).get("required_bytes", GIB))
         needs = request.get("accessibility_requirements", {})
-        places = [it["segments"] for it in (*needs.get("preferred", []), *needs.get("requisite", []))]
+        places = [entry["segments"] for entry in (*needs.get("preferred", []), *needs.get("requisite", []))]
         for disk in self.disks.values():
             if (disk.name, disk.host) == (request["name"], host):
                 if disk.size < size or (places and disk.topology not in places):
-                    raise Refusal("ALREADY_EXISTS", f"{disk.name} exists with another size or topology")
+                    raise DriverError("ALREADY_EXISTS", f"{disk.name} exists with another size or topology")
                 return disk
         if source := request.get("volume_content_source"):
             if "volume" in source:
                 self._disk(source["volume"]["volume_id"], host)
             elif source["snapshot"]["snapshot_id"] not in self.snapshots:
-                raise Refusal("NOT_FOUND", f"no snapshot {source['snapshot']['snapshot_id']}")
+                raise DriverError("NOT_FOUND", f"no snapshot {source['snapshot']['snapshot_id']}")
         disk = self.add_disk(request["name"], size, topology or (places[0] if places else None), host)
         disk.parameters, disk.source = request.get("parameters", {}), source
         disk.attributes = dict(request.get("mutable_parameters", {}))
@@ -158,7 +169,7 @@ class Storage:
     def _delete(self, id: str, host: str) -> Json:
         if (disk := self.disks.get(id)) and disk.host == host:
             if disk.nodes:
-                raise Refusal("FAILED_PRECONDITION", f"{id} is attached to {', '.join(sorted(disk.nodes))}")
+                raise DriverError("FAILED_PRECONDITION", f"{id} is attached to {', '.join(sorted(disk.nodes))}")
             del self.disks[id]
         return {}
 
@@ -166,7 +177,7 @@ class Storage:
         for snapshot in self.snapshots.values():
             if snapshot.name == request["name"]:
                 if snapshot.disk != request["source_volume_id"]:
-                    raise Refusal("ALREADY_EXISTS", f"{snapshot.name} exists with another source")
+                    raise DriverError("ALREADY_EXISTS", f"{snapshot.name} exists with another source")
                 return snapshot
         disk, name = self._disk(request["source_volume_id"], host), request["name"]
         snapshot = Snapshot(self._new_id("snap", name), name, disk.id, disk.size, request.get("parameters", {}))
@@ -177,7 +188,7 @@ class Storage:
     def _disk(self, id: str, host: str) -> Disk:
         if (disk := self.disks.get(id)) and disk.host == host:
             return disk
-        raise Refusal("NOT_FOUND", f"no disk {id}")
+        raise DriverError("NOT_FOUND", f"no disk {id}")
 
     def _new_id(self, prefix: str, name: str) -> str:
         return f"{prefix}-{hashlib.sha256(f'{name} {next(self._numbers)}'.encode()).hexdigest()[:8]}"

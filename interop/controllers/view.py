@@ -1,4 +1,4 @@
-"""The objects of one seed, followed with watches that have no faults."""
+"""Caches the Kubernetes objects of one seed. The watches bypass the injected faults."""
 
 import threading
 import time
@@ -15,7 +15,7 @@ SNAPSHOT, CONTENT = "VolumeSnapshot", "VolumeSnapshotContent"
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 # With this annotation, the PV binder hands a PVC to the provisioner.
 PROVISIONER = "volume.kubernetes.io/storage-provisioner"
-# The fields that the history shows
+# The object fields that appear in the test's history, as a map from a label to the field's path
 SHOWN = {
     "phase": ("status", "phase"),
     "node": ("metadata", "annotations", SELECTED_NODE),
@@ -32,85 +32,85 @@ SHOWN = {
 
 
 @dataclass
-class Life:
-    """One object, from its creation to its deletion."""
+class Lifecycle:
+    """The last known state of one Kubernetes object, and the times of its creation and deletion."""
 
     kind: str
-    # Its last known state
+    # The last known state of the Kubernetes object
     object: Json
     began: float
-    # When its deletion began, and when it ended
+    # `deleted` is the time at which the object began terminating, and `gone` is the time at which it disappeared.
     deleted: float | None = None
     gone: float | None = None
-    # When a user removed its finalizers
+    # The time at which a user removed the object's finalizers to force its deletion
     forced: float | None = None
 
 
 class View:
     def __init__(self, api: Api, driver: str, history: History) -> None:
         self._api, self._history = api, history
-        self._lives: dict[str, Life] = {}
+        self._lifecycles: dict[str, Lifecycle] = {}
         self._lock = threading.Lock()
         self.kinds = [PVC, PV, ATTACHMENT, *([SNAPSHOT, CONTENT] if has_snapshots() else [])]
         for kind in self.kinds:
             text = "" if kind in (PVC, SNAPSHOT) else f'"{driver}"'
-            # With an older etcd, the API server refuses a watch that has no version.
+            # Get a resourceVersion first, because an API server with an older etcd refuses a watch without one.
             version = api.request("GET", f"{api.path(kind)}?limit=1")["metadata"]["resourceVersion"]
             threading.Thread(target=self._follow, args=(kind, version, text), daemon=True).start()
 
     def all(self, kind: str) -> list[Json]:
-        return [life.object for life in self.lives(kind) if life.gone is None]
+        return [lifecycle.object for lifecycle in self.lifecycles(kind) if lifecycle.gone is None]
 
     def get(self, kind: str, wanted: str | None) -> Json:
-        """Returns an empty object if there is none with this name."""
-        return next((it for it in reversed(self.all(kind)) if name(it) == wanted), {})
+        """Returns the cached object with the name `wanted`, or an empty dictionary if the object does not exist."""
+        return next((item for item in reversed(self.all(kind)) if name(item) == wanted), {})
 
-    def lives(self, kind: str) -> list[Life]:
-        """Includes the deleted objects. The oldest is first."""
+    def lifecycles(self, kind: str) -> list[Lifecycle]:
+        """Returns the records of all objects of a kind, including deleted objects, with the oldest first."""
         with self._lock:
-            return [life for life in self._lives.values() if life.kind == kind]
+            return [lifecycle for lifecycle in self._lifecycles.values() if lifecycle.kind == kind]
 
-    def update(self, kind: str, new: Json, *, is_gone: bool = False) -> Life:
-        """Takes an event or the response to a write, unless a later state is known."""
+    def update(self, kind: str, new: Json, *, is_gone: bool = False) -> Lifecycle:
+        """Caches an object from a watch event or an API response, unless the cache has a newer version."""
         with self._lock:
-            life = self._lives.setdefault(uid(new), Life(kind, new, time.monotonic()))
-            before = "" if life.object is new else describe(kind, life.object)
-            if int(new["metadata"]["resourceVersion"]) > int(life.object["metadata"]["resourceVersion"]):
-                life.object = new
-            if life.deleted is None and (is_gone or not is_live(new)):
-                life.deleted = time.monotonic()
-            if life.gone is None and is_gone:
-                life.gone = time.monotonic()
-                self._history.note(f"object  {kind} {short(name(new))} is gone")
-            elif life.gone is None and (after := describe(kind, life.object)) != before:
+            lifecycle = self._lifecycles.setdefault(uid(new), Lifecycle(kind, new, time.monotonic()))
+            before = "" if lifecycle.object is new else describe(kind, lifecycle.object)
+            if int(new["metadata"]["resourceVersion"]) > int(lifecycle.object["metadata"]["resourceVersion"]):
+                lifecycle.object = new
+            if lifecycle.deleted is None and (is_gone or not is_live(new)):
+                lifecycle.deleted = time.monotonic()
+            if lifecycle.gone is None and is_gone:
+                lifecycle.gone = time.monotonic()
+                self._history.note(f"object  {kind} {short_name(name(new))} is gone")
+            elif lifecycle.gone is None and (after := describe(kind, lifecycle.object)) != before:
                 self._history.note(f"object  {after}")
-            return life
+            return lifecycle
 
-    def twins(self, pv: Json) -> list[Json]:
-        """The other PVs that refer to the same disk."""
+    def other_pvs_of_disk(self, pv: Json) -> list[Json]:
+        """Returns the other PVs that have the same volume handle as `pv`."""
         return [other for other in self.all(PV) if handle(other) == handle(pv) and name(other) != name(pv)]
 
     def binder_backlog(self) -> int:
-        """How many objects wait for the PV binder of Kubernetes. It has one worker for all seeds."""
-        pvcs = {uid(it): it for it in self.all(PVC)}
+        """Returns how many PVCs and PVs wait for Kubernetes' PV binder, whose single worker serves all seeds."""
+        pvcs = {uid(pvc): pvc for pvc in self.all(PVC)}
         count = sum(
             is_live(pvc) and phase(pvc) == "Pending" and not field(pvc, "metadata", "annotations", PROVISIONER)
             for pvc in pvcs.values()
         )
         for pv in self.all(PV):
-            if pvc := pvcs.get(claim_uid(pv)):
+            if pvc := pvcs.get(pvc_uid(pv)):
                 count += phase(pvc) != "Bound" and is_live(pvc) and is_live(pv)
             else:
                 count += phase(pv) not in ("Released", "Available")
         return count
 
     def related(self, subjects: Iterable[str]) -> set[str]:
-        """Adds the names and IDs of the objects that refer to the subjects, or that they refer to."""
+        """Returns the names and IDs in `subjects`, plus the names and IDs of related objects, such as a PVC's PV."""
         groups = [
-            {short(name(it)), *filter(None, (field(it, *path) for path in _REFERENCES))}
-            | ({f"pvc-{uid(it)}"} if kind == PVC else set())
+            {short_name(name(item)), *filter(None, (field(item, *path) for path in _REFERENCES))}
+            | ({f"pvc-{uid(item)}"} if kind == PVC else set())
             for kind in self.kinds
-            for it in (life.object for life in self.lives(kind))
+            for item in (lifecycle.object for lifecycle in self.lifecycles(kind))
         ]
         found = set(subjects)
         for _ in range(3):
@@ -120,7 +120,7 @@ class View:
     def _follow(self, kind: str, version: str, text: str) -> None:
         while True:
             for event in self._api.watch(kind, version, text):
-                # The cache of a busy API server has not caught up in time.
+                # Restart the watch after a 504, which means that the cache of a busy API server has not caught up.
                 if event["type"] == "ERROR" and event["object"]["code"] == 504:
                     break
                 if event["type"] == "ERROR":
@@ -138,24 +138,27 @@ _REFERENCES = [
 ]
 
 
-def name(it: Json) -> str:
-    return it["metadata"]["name"]
+def name(item: Json) -> str:
+    return item["metadata"]["name"]
 
 
-def uid(it: Json) -> str:
-    return field(it, "metadata", "uid") or ""
+def uid(item: Json) -> str:
+    return field(item, "metadata", "uid") or ""
 
 
-def phase(it: Json) -> str:
-    return field(it, "status", "phase") or ""
+def phase(item: Json) -> str:
+    return field(item, "status", "phase") or ""
 
 
 def handle(pv: Json) -> str:
     return field(pv, "spec", "csi", "volumeHandle") or ""
 
 
-def claim_uid(pv: Json) -> str:
-    """Empty if the PV has the policy Retain, and its PVC was bound to another PV."""
+def pvc_uid(pv: Json) -> str:
+    """Returns the UID in a PV's `claimRef`, or an empty string.
+
+    Kubernetes clears this UID if the PV has the policy Retain and its PVC was bound to another PV.
+    """
     return pv["spec"]["claimRef"].get("uid", "")
 
 
@@ -171,25 +174,27 @@ def selected_node(pvc: Json) -> str:
     return field(pvc, *SHOWN["node"]) or ""
 
 
-def finalizers(it: Json) -> list[str]:
-    return field(it, "metadata", "finalizers") or []
+def finalizers(item: Json) -> list[str]:
+    return field(item, "metadata", "finalizers") or []
 
 
-def is_live(it: Json) -> bool:
-    """Whether an object exists and is not being deleted."""
-    return bool(it) and "deletionTimestamp" not in it["metadata"]
+def is_live(item: Json) -> bool:
+    """Returns whether an object exists and is not being deleted."""
+    return bool(item) and "deletionTimestamp" not in item["metadata"]
 
 
 def is_retained(pv: Json) -> bool:
     return pv["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
 
 
-def short(object_name: str) -> str:
-    """Cuts the hash in the name of a VolumeAttachment."""
+def short_name(object_name: str) -> str:
+    """Shortens the hashed name of a VolumeAttachment to 12 characters. Other names are returned unchanged."""
     return object_name[:12] if object_name.startswith("csi-") else object_name
 
 
-def describe(kind: str, it: Json) -> str:
-    values = [f"{label}={value}" for label, path in SHOWN.items() if (value := field(it, *path)) is not None]
-    held = [finalizer.partition("/")[0].partition(".")[0] for finalizer in finalizers(it)]
-    return " ".join([kind, short(name(it)), *values, f"finalizers={','.join(held)}", *["deleting"] * (not is_live(it))])
+def describe(kind: str, item: Json) -> str:
+    values = [f"{label}={value}" for label, path in SHOWN.items() if (value := field(item, *path)) is not None]
+    held = [finalizer.partition("/")[0].partition(".")[0] for finalizer in finalizers(item)]
+    return " ".join(
+        [kind, short_name(name(item)), *values, f"finalizers={','.join(held)}", *["deleting"] * (not is_live(item))]
+    )

@@ -1,4 +1,7 @@
-"""A mutating admission webhook for the writes of one seed's controllers. The API servers ignore its timeouts."""
+"""A mutating admission webhook that can delay, reject or change the writes of one seed's controllers.
+
+Its failure policy is Ignore, so a write succeeds if the webhook times out.
+"""
 
 import base64
 import json
@@ -12,18 +15,22 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from controllers.api import Json
 from harness.cluster import WORK
 
-# The longest limit that Kubernetes allows, in seconds
+# The webhook's timeout in seconds, which is the maximum that Kubernetes allows
 TIMEOUT = 30
 RESOURCES = ["persistentvolumes", "persistentvolumeclaims", "volumeattachments", "volumesnapshotcontents"]
 REFUSAL = {"allowed": False, "status": {"code": 500, "message": "the policy engine is down"}}
 
 
 def serve(user: str, review: Callable[[Json], Json]) -> Json:
-    """Returns the entry for a MutatingWebhookConfiguration. `review` gets a request, and adds to the response."""
+    """Starts a webhook server for the writes of `user`, and returns its entry for a MutatingWebhookConfiguration.
+
+    `review` receives each admission request, and returns the fields to set in the admission response.
+    """
 
     class Handler(BaseHTTPRequestHandler):
         def handle(self) -> None:
-            # The API server closes the connection when it stops waiting.
+            # Ignore broken requests, because the API server closes the connection when it stops waiting for
+            # the webhook.
             with suppress(OSError, json.JSONDecodeError):
                 super().handle()
 
@@ -55,7 +62,7 @@ def serve(user: str, review: Callable[[Json], Json]) -> Json:
 
 
 def stamp(request: Json) -> Json:
-    """The response that writes the time into an annotation."""
+    """Returns the fields of an admission response that writes the current time into an annotation of the object."""
     annotations = request["object"]["metadata"].get("annotations", {}) | {"example.com/changed": str(time.time())}
     patch = json.dumps([{"op": "add", "path": "/metadata/annotations", "value": annotations}])
     return {"patchType": "JSONPatch", "patch": base64.b64encode(patch.encode()).decode()}

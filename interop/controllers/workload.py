@@ -1,4 +1,7 @@
-"""What users and machines do to the objects. Each operation of `plan.OPERATIONS` is a method of `Workload`."""
+"""Simulates random actions of users and operators, and failures of nodes and the storage.
+
+Each operation in `plan.OPERATIONS` is a method of `Workload`.
+"""
 
 import copy
 import itertools
@@ -12,38 +15,50 @@ from controllers.api import ApiError, Json, field
 from controllers.driver import ZONE
 from controllers.kubernetes import Kubernetes
 from controllers.storage import GIB, Disk
-from controllers.view import ATTACHMENT, PV, PVC, SHOWN, SNAPSHOT, handle, is_live, name, phase, short, uid, zone
+from controllers.view import ATTACHMENT, PV, PVC, SHOWN, SNAPSHOT, handle, is_live, name, phase, short_name, uid, zone
 from controllers.world import FOREIGN_MACHINE, TIERS, Node, World, unless_outdated
 
 T = TypeVar("T")
 FIRST_PVCS, MAX_PVCS, MAX_SNAPSHOTS = 4, 12, 5
-# On a busy machine, more PVCs would only wait for the PV binder.
+# `create_pvc` is skipped while this many objects wait for Kubernetes' PV binder, because more PVCs would only queue up.
 MAX_BACKLOG = 3
-# The operations that a deployment with only provisioners has
-ON_NODES = {"create_pvc", "delete_pvc", "annotate", "delete_pv", "recreate_pvc", "recreate_pv", "lose_node"}
-ON_NODES |= {"force_delete_pvc", "force_delete_pv", "bind_by_hand", "import_disk"}
+# The operations that are possible if each node runs a provisioner, and there is no attacher, resizer or snapshotter
+PROVISIONER_OPERATIONS = {
+    "create_pvc",
+    "delete_pvc",
+    "annotate",
+    "delete_pv",
+    "recreate_pvc",
+    "recreate_pv",
+    "lose_node",
+}
+PROVISIONER_OPERATIONS |= {"force_delete_pvc", "force_delete_pv", "bind_by_hand", "import_disk"}
 
 
-class Impossible(Exception):
-    """No object suits the operation."""
+class OperationImpossible(Exception):
+    """The chosen operation is not possible now, for example because no suitable object exists."""
 
 
 class Workload:
     def __init__(self, world: World, kubernetes: Kubernetes) -> None:
         self.world, self.view, self.pods = world, world.view, kubernetes.pods
-        self.noticed = kubernetes.noticed
+        self.recreation_times = kubernetes.recreation_times
         self.rng = random.Random(f"workload {world.plan.seed}")
-        self.weights = {name: it for name, it in world.plan.operations.items() if world.is_central or name in ON_NODES}
+        self.weights = {
+            name: weight
+            for name, weight in world.plan.operations.items()
+            if world.is_central or name in PROVISIONER_OPERATIONS
+        }
         self.count = 0
         self._numbers = itertools.count(1)
 
     def step(self) -> None:
-        """Does one operation."""
+        """Runs one random operation. If an operation is not possible now, it tries another, up to ten in total."""
         for operation in self.rng.choices(list(self.weights), list(self.weights.values()), k=10):
             try:
                 with unless_outdated(self.world.history):
                     getattr(self, operation)()
-            except Impossible:
+            except OperationImpossible:
                 continue
             self.count += 1
             return
@@ -57,17 +72,17 @@ class Workload:
             self._create_pvc(f"{prefix}{number:02}", storageClassName=f"{self.world.namespace}-late")
 
     def do_ordinary_work(self) -> None:
-        """Gives several controllers something to do."""
+        """Creates a PVC and, where possible, starts a pod and expands a volume, to give several controllers work."""
         self._create_pvc()
         for operation in (self.start_pod, self.expand) if self.world.is_central else ():
-            with suppress(Impossible):
+            with suppress(OperationImpossible):
                 operation()
 
     def delete_all(self) -> None:
         self.pods.clear()
         for kind in (SNAPSHOT, PVC):
-            for it in filter(is_live, self.view.all(kind)):
-                self._delete(kind, it)
+            for item in filter(is_live, self.view.all(kind)):
+                self._delete(kind, item)
 
     def create_pvc(self, pvc_name: str = "", **spec: object) -> None:
         self._require(len(self.view.all(PVC)) < MAX_PVCS and self.view.binder_backlog() < MAX_BACKLOG)
@@ -85,21 +100,21 @@ class Workload:
         self._force_delete(PVC, self._pick(PVC))
 
     def start_pod(self) -> None:
-        pvc = self._pick(PVC, lambda it: _is_bound(it) and uid(it) not in self.pods)
+        pvc = self._pick(PVC, lambda pvc: _is_bound(pvc) and uid(pvc) not in self.pods)
         pv = self.view.get(PV, pvc["spec"]["volumeName"])
-        node = self._choose([it for it in self._healthy_nodes() if it.zone == zone(pv)])
+        node = self._choose([node for node in self._healthy_nodes() if node.zone == zone(pv)])
         self._note(f"start a pod with {name(pvc)} on {node.name}")
         self.pods[uid(pvc)] = node.name
 
     def stop_pod(self) -> None:
-        pvc = self._pick(PVC, lambda it: uid(it) in self.pods)
+        pvc = self._pick(PVC, lambda pvc: uid(pvc) in self.pods)
         self._note(f"stop the pod with {name(pvc)}")
         del self.pods[uid(pvc)]
 
     def annotate(self) -> None:
-        it = self._pick(kind := self.rng.choice(self.view.kinds))
-        self._note(f"annotate {kind} {short(name(it))}")
-        self.world.patch(kind, it, {"metadata": {"annotations": {"example.com/edit": str(self.count)}}})
+        item = self._pick(kind := self.rng.choice(self.view.kinds))
+        self._note(f"annotate {kind} {short_name(name(item))}")
+        self.world.patch(kind, item, {"metadata": {"annotations": {"example.com/edit": str(self.count)}}})
 
     def expand(self) -> None:
         pvc = self._pick(PVC, _is_bound)
@@ -119,8 +134,12 @@ class Workload:
     def create_snapshot(self) -> None:
         self._require(self.world.has_snapshots and len(self.view.all(SNAPSHOT)) < MAX_SNAPSHOTS)
         pvc = self._pick(PVC, _is_bound)
-        # Names are used again.
-        free = [it for it in (f"backup-{n}" for n in range(MAX_SNAPSHOTS)) if not self.view.get(SNAPSHOT, it)]
+        # Reuse the names of deleted VolumeSnapshots, so that the controllers see the same name with a new UID.
+        free = [
+            candidate
+            for candidate in (f"backup-{n}" for n in range(MAX_SNAPSHOTS))
+            if not self.view.get(SNAPSHOT, candidate)
+        ]
         self._note(f"create {SNAPSHOT} {free[0]} of {name(pvc)}")
         source = {"persistentVolumeClaimName": name(pvc)}
         spec = {"volumeSnapshotClassName": f"{self.world.namespace}-snapshots", "source": source}
@@ -137,21 +156,24 @@ class Workload:
         self._force_delete(SNAPSHOT, self._pick(SNAPSHOT))
 
     def delete_pv(self) -> None:
-        self._delete(PV, self._pick(PV, lambda it: is_live(it) and self._is_past_binding(it)))
+        self._delete(PV, self._pick(PV, lambda pv: is_live(pv) and self._is_past_binding(pv)))
 
     def force_delete_pv(self) -> None:
         self._force_delete(PV, self._pick(PV, self._is_past_binding))
 
     def recreate_pv(self) -> None:
-        """Like `kubectl replace --force`: unchanged, with another disk, or after the disk has moved to another node."""
+        """Deletes and recreates a bound PV, as `kubectl replace --force` does.
+
+        The new PV is identical, or has another volume handle, or has another node affinity because its disk has moved.
+        """
         world, storage = self.world, self.world.storage
         pvc = world.api.get(PVC, name(self._pick(PVC, _is_bound)))
         pv = world.api.get(PV, field(pvc, "spec", "volumeName") or "none")
         self._require(_is_bound(pvc) and is_live(pv) and not is_changing(pvc) and handle(pv) in storage.disks)
-        self._require(not self.view.twins(pv))
+        self._require(not self.view.other_pvs_of_disk(pv))
         old = storage.disks[handle(pv)]
         change = self.rng.choice(["nothing", "handle", *["affinity"] * 2 * world.plan.has_local_disks])
-        node = self._choose([it for it in self._healthy_nodes() if change != "affinity" or it.zone != zone(pv)])
+        node = self._choose([node for node in self._healthy_nodes() if change != "affinity" or node.zone != zone(pv)])
         spec, new = copy.deepcopy(pv["spec"]), old
         if change == "handle":
             new = storage.add_disk(f"imported-{next(self._numbers)}", old.size, old.topology, old.host)
@@ -164,7 +186,7 @@ class Workload:
         try:
             world.create(PV, name(pv), metadata, spec=spec)
         except ApiError:
-            # A provisioner with a late watch has written the PV again.
+            # A provisioner with a stale cache has recreated the PV first. The test's unused new disk is not a leak.
             world.kept_disks.update({new.id} - {old.id})
             raise
         world.kept_disks.update({old.id} - {new.id})
@@ -175,26 +197,36 @@ class Workload:
     def force_delete_attachment(self) -> None:
         attachment = self._pick(ATTACHMENT)
         pv = self.view.get(PV, attachment["spec"]["source"]["persistentVolumeName"])
-        # Otherwise the pod stays, and gets a new VolumeAttachment.
+        # Usually stop the pod too. A pod that keeps running gets a new VolumeAttachment.
         if self.rng.random() < 0.7:
             self.pods.pop(field(pv, "spec", "claimRef", "uid"), None)
-        # The deletion asks for the detach, whatever that does to the pod.
+        # Forget the mount: deleting a VolumeAttachment requests a detach, so that detach is not a violation.
         self.world.mounts.pop(name(attachment), None)
         self._force_delete(ATTACHMENT, attachment)
 
     def remove_finalizer(self) -> None:
-        """Removes a VolumeAttachment without asking for a detach. Its pod keeps running."""
+        """Removes a VolumeAttachment's finalizer and then deletes the object, while its pod keeps running.
+
+        The attacher must not take this as a request to detach the disk.
+        """
         api, attachment = self.world.api, self._pick(ATTACHMENT, is_live)
-        self._note(f"remove the finalizer of {ATTACHMENT} {short(name(attachment))}, and then the object")
+        self._note(f"remove the finalizer of {ATTACHMENT} {short_name(name(attachment))}, and then the object")
         last = api.patch(ATTACHMENT, name(attachment), {"metadata": {"uid": uid(attachment), "finalizers": None}})
         self.view.update(ATTACHMENT, last).forced = time.monotonic()
         unchanged = {"resourceVersion": last["metadata"]["resourceVersion"]}
         api.request("DELETE", api.path(ATTACHMENT, name(attachment)), {"preconditions": unchanged})
-        self.noticed[name(attachment)] = time.monotonic() + self.rng.choice([0, self.rng.uniform(0, 6)])
+        self.recreation_times[name(attachment)] = time.monotonic() + self.rng.choice([0, self.rng.uniform(0, 6)])
 
     def restore_attachment(self) -> None:
-        """A backup tool brings a VolumeAttachment from a cluster that uses the original of one of our disks."""
-        world, model = self.world, self._pick(ATTACHMENT, lambda it: bool(field(it, "status", "attached")))
+        """Creates a VolumeAttachment as if a backup tool had restored it from another cluster.
+
+        The VolumeAttachment names a PV of this cluster, but its annotations refer to a disk that the other cluster
+        still uses. The attacher must not detach that disk.
+        """
+        world, model = (
+            self.world,
+            self._pick(ATTACHMENT, lambda attachment: bool(field(attachment, "status", "attached"))),
+        )
         pv = self.view.get(PV, model["spec"]["source"]["persistentVolumeName"])
         self._require(world.attachment_name(handle(pv), model["spec"]["nodeName"]) == name(model))
         disk = world.storage.add_disk(f"foreign-{next(self._numbers)}")
@@ -209,35 +241,42 @@ class Workload:
         world.create(ATTACHMENT, world.attachment_name(disk.id, node), metadata, spec=spec)
 
     def bind_by_hand(self) -> None:
-        """An operator finds the disk of a pending PVC in the storage."""
+        """Creates a PV by hand for a pending PVC whose disk already exists, as an impatient operator would."""
         disks = {disk.name: disk for disk in list(self.world.storage.disks.values())}
         taken = {field(pv, "spec", "claimRef", "uid") for pv in self.view.all(PV)} | self.world.deleted
-        pvc = self._pick(PVC, lambda it: phase(it) == "Pending" and f"pvc-{uid(it)}" in disks and uid(it) not in taken)
+        pvc = self._pick(
+            PVC, lambda pvc: phase(pvc) == "Pending" and f"pvc-{uid(pvc)}" in disks and uid(pvc) not in taken
+        )
         self._write_pv(disks[f"pvc-{uid(pvc)}"], pvc, {"name": name(pvc), "uid": uid(pvc)})
 
     def import_disk(self) -> None:
-        """An operator restores an old PV whose disk another PV has now."""
-        pvc = self._pick(PVC, lambda it: _is_bound(it) and uid(it) not in self.world.deleted)
+        """Creates a second PV for the disk of a bound PV, as an operator who restores an old PV would."""
+        pvc = self._pick(PVC, lambda pvc: _is_bound(pvc) and uid(pvc) not in self.world.deleted)
         disk = self.world.storage.disks.get(handle(self.view.get(PV, pvc["spec"]["volumeName"])))
         self._write_pv(self._choose([disk] if disk else []), pvc, {"name": "earlier", "uid": "earlier"})
 
     def lose_snapshot(self) -> None:
         storage = self.world.storage
         with storage.lock:
-            snapshot = self._choose([it for it in storage.snapshots.values() if it.ready_at > time.monotonic()])
+            snapshot = self._choose(
+                [snapshot for snapshot in storage.snapshots.values() if snapshot.ready_at > time.monotonic()]
+            )
             self._note(f"the storage loses {snapshot.id} during its upload")
             self.world.lost_snapshots.add(storage.snapshots.pop(snapshot.id).name)
 
     def lose_attachment(self) -> None:
-        # No controller can notice this without ListVolumes.
+        # The attacher needs ListVolumes to notice that the storage has detached a disk.
         self._require(self.world.plan.lists_attachments)
         with self.world.storage.lock:
-            disk = self._choose([it for it in self.world.storage.disks.values() if it.nodes])
+            disk = self._choose([disk for disk in self.world.storage.disks.values() if disk.nodes])
             self._note(f"the storage detaches {disk.id} from {', '.join(sorted(disk.nodes))}")
             disk.nodes.clear()
 
     def replace_node(self) -> None:
-        """Another machine gets the name of a node. The old machine is deleted, or it keeps its disks."""
+        """Replaces a node's machine, so that the same node name gets a new CSI node ID.
+
+        The old machine is either deleted or keeps its disks attached.
+        """
         node = self._choose(self._healthy_nodes())
         self.world.unregister(node)
         if self.rng.random() < 0.5:
@@ -248,10 +287,10 @@ class Workload:
                     disk.nodes.discard(node.machines[-1])
         node.machines.append(f"{node.name}-m{len(node.machines) + 1}")
         self._note(f"replace the machine of {node.name} by {node.machines[-1]}", is_general=True)
-        self.world.later(self.rng.choice([0, self.rng.uniform(0, 5)]), lambda: self.world.register(node))
+        self.world.schedule(self.rng.choice([0, self.rng.uniform(0, 5)]), lambda: self.world.register(node))
 
     def lose_node(self) -> None:
-        """A node dies for good. The scheduler goes on choosing it until an operator deletes it."""
+        """Makes a node fail permanently. The scheduler can still select the node until an operator deletes the Node."""
         self._require(not any(node.is_dead for node in self.world.nodes.values()))
         node = self._choose(self._healthy_nodes())
         self._note(f"{node.name} dies", is_general=True)
@@ -265,11 +304,12 @@ class Workload:
             for pvc in [pvc for pvc, place in self.pods.items() if place == node.name]:
                 del self.pods[pvc]
 
-        self.world.later(self.rng.uniform(5, 20), delete)
+        self.world.schedule(self.rng.uniform(5, 20), delete)
 
     def _create_pvc(self, pvc_name: str = "", **spec: object) -> None:
         classes = ["late"] * 4 + ["retain"]
-        # Without a scheduler to choose again, a PVC could wait for a dead node forever.
+        # Avoid immediate binding if a central provisioner creates local disks. The provisioner could choose a dead
+        # node, and no scheduler would move the PVC to another node.
         if not (self.world.is_central and self.world.plan.has_local_disks):
             classes += ["immediate"] * 3
         usual = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
@@ -295,7 +335,7 @@ class Workload:
         self.world.create(PV, pv_name, spec=spec)
 
     def _copy(self, source: Json, **spec: str) -> None:
-        # The source may be expanded before the copy is made.
+        # Request a much larger size than the source has, because the source may be expanded before it is copied.
         self.create_pvc(
             dataSource=source, resources={"requests": {"storage": f"{100 * next(self._numbers)}Gi"}}, **spec
         )
@@ -308,9 +348,9 @@ class Workload:
         return [node for node in self.world.nodes.values() if node.is_registered and not node.is_dead]
 
     def _pick(self, kind: str, suits: Callable[[Json], bool] = bool) -> Json:
-        """Prefers the objects that the controllers are working on, as impatient users do."""
+        """Returns a random object for which `suits` is true. It prefers objects that the controllers are working on."""
         objects = list(filter(suits, self.view.all(kind)))
-        busy = [it for it in objects if _is_busy(kind, it)]
+        busy = [item for item in objects if _is_busy(kind, item)]
         return self._choose(busy if busy and self.rng.random() < 0.6 else objects)
 
     def _choose(self, choices: Sequence[T]) -> T:
@@ -319,15 +359,15 @@ class Workload:
 
     def _require(self, condition: bool) -> None:
         if not condition:
-            raise Impossible
+            raise OperationImpossible
 
-    def _delete(self, kind: str, it: Json) -> None:
-        self._note(f"delete {kind} {name(it)}")
-        self.world.delete(kind, it)
+    def _delete(self, kind: str, item: Json) -> None:
+        self._note(f"delete {kind} {name(item)}")
+        self.world.delete(kind, item)
 
-    def _force_delete(self, kind: str, it: Json) -> None:
-        self._note(f"force-delete {kind} {short(name(it))}")
-        self.world.force_delete(kind, it)
+    def _force_delete(self, kind: str, item: Json) -> None:
+        self._note(f"force-delete {kind} {short_name(name(item))}")
+        self.world.force_delete(kind, item)
 
     def _note(self, text: str, *, is_general: bool = False) -> None:
         self.world.history.note(f"user    {text}", is_general=is_general)
@@ -342,7 +382,7 @@ def gibibytes(quantity: str) -> int:
 
 
 def is_changing(pvc: Json) -> bool:
-    """Whether a bound PVC waits for its size or its attributes."""
+    """Returns whether a bound PVC has an unfinished expansion or change of its VolumeAttributesClass."""
     status = pvc["status"]
     return (
         field(status, "capacity", "storage") != requested_size(pvc)
@@ -355,7 +395,7 @@ def _is_bound(pvc: Json) -> bool:
     return is_live(pvc) and phase(pvc) == "Bound"
 
 
-def _is_busy(kind: str, it: Json) -> bool:
+def _is_busy(kind: str, item: Json) -> bool:
     if kind in (PVC, PV):
-        return not _is_bound(it) or (kind == PVC and is_changing(it))
-    return not is_live(it) or not field(it, "status", "attached" if kind == ATTACHMENT else "readyToUse")
+        return not _is_bound(item) or (kind == PVC and is_changing(item))
+    return not is_live(item) or not field(item, "status", "attached" if kind == ATTACHMENT else "readyToUse")

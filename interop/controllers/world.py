@@ -1,4 +1,4 @@
-"""The parts of one seed: its namespace, nodes, classes, storage, replicas and gateway."""
+"""Sets up the test environment of one seed: its namespace, nodes, classes, storage, controllers and API proxy."""
 
 import hashlib
 import heapq
@@ -21,7 +21,7 @@ from controllers.storage import Storage
 from controllers.view import View, name, uid
 from harness.cluster import WORK
 
-# The limit of a call to the driver, in seconds
+# The controllers' timeout for a CSI call, in seconds
 TIMEOUT = 4
 FLAGS = [f"--timeout={TIMEOUT}s", "--retry-interval-start=500ms", "--retry-interval-max=4s"]
 ELECTION = ["--leader-election", "--leader-election-retry-period=3s"]
@@ -40,10 +40,10 @@ TIERS = ["silver", "gold"]
 class Node:
     name: str
     zone: str
-    # The driver's IDs of the machines that have had this name. The last one has it now.
+    # The CSI node IDs of all machines that have had this node name. The last entry is the current machine.
     machines: list[str]
     is_dead: bool = False
-    # Whether it has a Node and a CSINode
+    # Whether the node's Node and CSINode objects exist
     is_registered: bool = False
 
 
@@ -52,9 +52,9 @@ class Replica:
     name: str
     driver: Driver
     pod: Pod
-    # By role. An agent has all roles.
+    # Maps each controller, such as "attacher", to its container. With our agent, all controllers share one container.
     containers: dict[str, Container] = field(default_factory=dict)
-    # When its driver was killed
+    # The times at which the test killed this replica's driver
     driver_kills: list[float] = field(default_factory=list)
 
 
@@ -67,28 +67,31 @@ class World:
         self.view = View(self.api, self.driver_name, self.history)
         self.is_central = not plan.layout.is_on_nodes
         self.has_snapshots = self.is_central and has_snapshots()
-        self.roles = [it for it in ROLES if it != "snapshotter" or has_snapshots()] if self.is_central else ROLES[:1]
-        # The disks that users have taken out of Kubernetes
+        self.roles = (
+            [role for role in ROLES if role != "snapshotter" or has_snapshots()] if self.is_central else ROLES[:1]
+        )
+        # The IDs of the disks that intentionally have no PV, and therefore do not count as leaks
         self.kept_disks: set[str] = set()
-        # The machine on which a pod has mounted a disk, by the name of the VolumeAttachment, which may be gone
+        # Maps a VolumeAttachment's name to the machine on which a pod has mounted the disk. The mount can
+        # outlive the VolumeAttachment.
         self.mounts: dict[str, str] = {}
-        # The UIDs of the objects that the test has deleted. The view may not show that yet.
+        # The UIDs of the objects that the test has deleted. The cache in `view` may not show the deletion yet.
         self.deleted: set[str] = set()
         # The names of the snapshots that the storage has lost
         self.lost_snapshots: set[str] = set()
         self.storage.is_exclusive, self.storage.upload_time = plan.is_exclusive, plan.upload_time
-        self._agenda: list[tuple[float, int, Callable[[], object]]] = []
+        self._scheduled: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()
         self._fixtures: list[tuple[str, str]] = []
 
         names = [f"{self.namespace}-n{number}" for number in (1, 2, 3)]
-        self.nodes = {it: Node(it, it if plan.has_local_disks else "zone-1", [f"{it}-m1"]) for it in names}
+        self.nodes = {node: Node(node, node if plan.has_local_disks else "zone-1", [f"{node}-m1"]) for node in names}
         self._create_fixtures()
         replicas = ["a", "b"] if self.is_central else names
         self.gateway = Gateway(replicas, outage.usable_servers(), self.history)
         self._directory = WORK / self.namespace
         self._directory.mkdir()
-        self.replicas = {it: self._replica(it, logs) for it in replicas}
+        self.replicas = {replica: self._replica(replica, logs) for replica in replicas}
 
     def start(self) -> None:
         plan = self.plan
@@ -114,23 +117,23 @@ class World:
                 replica.containers = dict.fromkeys(self.roles, pod.agent(self.roles, *flags))
 
     def close(self) -> None:
-        """Removes the objects, which would slow down later seeds."""
+        """Stops the controllers, and deletes this seed's Kubernetes objects, which would slow down later seeds."""
         for replica in self.replicas.values():
             replica.pod.stop()
         for kind in self.view.kinds:
-            for it in self.view.all(kind):
-                self.force_delete(kind, it)
+            for item in self.view.all(kind):
+                self.force_delete(kind, item)
         for node in self.nodes.values():
             self.unregister(node)
         for kind, fixture in self._fixtures:
             self.api.delete(kind, fixture)
 
-    def later(self, seconds: float, action: Callable[[], object]) -> None:
-        heapq.heappush(self._agenda, (time.monotonic() + seconds, next(self._numbers), action))
+    def schedule(self, seconds: float, action: Callable[[], object]) -> None:
+        heapq.heappush(self._scheduled, (time.monotonic() + seconds, next(self._numbers), action))
 
-    def run_agenda(self, *, completely: bool = False) -> None:
-        while self._agenda and (completely or self._agenda[0][0] <= time.monotonic()):
-            heapq.heappop(self._agenda)[2]()
+    def run_scheduled(self, *, completely: bool = False) -> None:
+        while self._scheduled and (completely or self._scheduled[0][0] <= time.monotonic()):
+            heapq.heappop(self._scheduled)[2]()
 
     def register(self, node: Node) -> None:
         self.api.create("Node", node.name, {"labels": {ZONE: node.zone}})
@@ -147,7 +150,7 @@ class World:
         return next(node for node in self.nodes.values() if machine in node.machines)
 
     def is_dead(self, zone: str) -> bool:
-        """Whether a topology segment consists of a dead node."""
+        """Returns whether `zone` is the topology segment of a single node that has failed permanently."""
         return zone in self.nodes and self.nodes[zone].is_dead
 
     def attachment_name(self, disk: str, node: str) -> str:
@@ -156,19 +159,19 @@ class World:
     def create(self, kind: str, object_name: str, metadata: Json | None = None, **fields: object) -> None:
         self.view.update(kind, self.api.create(kind, object_name, metadata, **fields))
 
-    def patch(self, kind: str, it: Json, change: Json) -> None:
-        self.view.update(kind, self.api.patch(kind, name(it), change))
+    def patch(self, kind: str, item: Json, change: Json) -> None:
+        self.view.update(kind, self.api.patch(kind, name(item), change))
 
-    def delete(self, kind: str, it: Json) -> None:
-        """Leaves a newer object with the same name alone."""
-        self.deleted.add(uid(it))
+    def delete(self, kind: str, item: Json) -> None:
+        """Deletes an object. A UID precondition protects a newer object with the same name."""
+        self.deleted.add(uid(item))
         with unless_outdated(self.history):
-            self.api.request("DELETE", self.api.path(kind, name(it)), {"preconditions": {"uid": uid(it)}})
+            self.api.request("DELETE", self.api.path(kind, name(item)), {"preconditions": {"uid": uid(item)}})
 
-    def force_delete(self, kind: str, it: Json) -> None:
-        self.delete(kind, it)
+    def force_delete(self, kind: str, item: Json) -> None:
+        self.delete(kind, item)
         with unless_outdated(self.history):
-            last = self.api.patch(kind, name(it), {"metadata": {"uid": uid(it), "finalizers": None}})
+            last = self.api.patch(kind, name(item), {"metadata": {"uid": uid(item), "finalizers": None}})
             self.view.update(kind, last, is_gone=True).forced = time.monotonic()
 
     def create_fixture(self, kind: str, suffix: str, **fields: object) -> None:
@@ -206,7 +209,7 @@ class World:
 
 @contextmanager
 def unless_outdated(history: History) -> Generator[None]:
-    """Ends the block if the API server refuses a write because the object has changed since the view showed it."""
+    """Logs and suppresses the API errors that a write gets if its object has changed or disappeared meanwhile."""
     try:
         yield
     except ApiError as error:

@@ -1,4 +1,4 @@
-"""The CSI calls of the kubelet, external-provisioner and external-snapshotter."""
+"""A CSI client that calls the driver as the kubelet, external-provisioner and external-snapshotter do."""
 
 import os
 from collections.abc import Callable
@@ -28,12 +28,12 @@ class Snapshot:
 
 @dataclass(eq=False)
 class Volume:
-    """A PVC. It has an ID once CreateVolume has succeeded."""
+    """The settings of a volume, as a PVC would request them. `id` is empty until CreateVolume has succeeded."""
 
     name: str
     pool: str = "default"
     size: int = 16 * MIB
-    # None for a raw block volume
+    # The file system type, or None for a raw block volume
     fs: str | None = "ext4"
     thin: bool = False
     source: "Volume | Snapshot | None" = None
@@ -52,7 +52,7 @@ class Client:
         self.channel = self._connect()
 
     def reconnect(self) -> None:
-        """Skips the backoff of a channel whose server has gone."""
+        """Opens a new gRPC channel, to avoid the old channel's reconnect backoff after a restart of the driver."""
         self.channel = self._connect()
 
     def call(self, method: str, timeout: float = 60, **fields: object) -> Any:
@@ -102,7 +102,7 @@ class Client:
         return self.kubelet / "pods" / volume.name / "mount"
 
     def data_path(self, volume: Volume) -> Path:
-        """Where a pod keeps its data: a file in the volume, or the device of a raw block volume."""
+        """Returns the path to which a pod writes: a file in the volume, or the device of a raw block volume."""
         return self.target_path(volume) / "data" if volume.fs else self.target_path(volume)
 
     def mount(self, volume: Volume) -> Path:
@@ -134,7 +134,7 @@ class Client:
 
 
 def code(call: Callable[..., object], *arguments: object, **options: object) -> str:
-    """The name of the gRPC code that a call returns."""
+    """Runs `call`, and returns the name of the resulting gRPC code, such as "OK" or "UNAVAILABLE"."""
     try:
         call(*arguments, **options)
     except CallError as error:
@@ -144,7 +144,7 @@ def code(call: Callable[..., object], *arguments: object, **options: object) -> 
 
 @cache
 def _methods() -> dict[str, tuple[str, Any, Any]]:
-    """The path, request class and response class of each CSI method."""
+    """Returns the gRPC path, request class and response class of each CSI method."""
     files = descriptor_pb2.FileDescriptorSet.FromString(Path(os.environ["CSI_DESCRIPTORS"]).read_bytes()).file
     pool = descriptor_pool.DescriptorPool()
     for file in files:

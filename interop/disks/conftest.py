@@ -1,4 +1,4 @@
-"""Gives each test a node. `run` prepares the environment."""
+"""The pytest fixtures that give each test a simulated node. Start the tests with interop/disks/run."""
 
 import os
 

@@ -15,7 +15,7 @@ from disks import linux
 from harness.processes import BUILT
 
 NODE = "node-1"
-# These need an API server.
+# The test removes these flags from the driver's arguments, because they need an API server.
 CLUSTER_OPTIONS = ("--controllers", "--publish-identity", "--gate-on-readiness", "--startup-taint")
 PROPAGATION = {"Bidirectional": "rshared", "HostToContainer": "rslave", None: "rprivate"}
 
@@ -33,16 +33,16 @@ class Version:
 
     @staticmethod
     def released(commit: str) -> "Version":
-        """The files that `harness.build.releases` makes."""
+        """Returns the paths of a release's binary and chart, which `harness.build.releases` builds."""
         return Version(BUILT / commit / "csi-driver-loop", BUILT / commit / "deploy/charts/csi-driver-loop")
 
 
 def start(version: Version, values: str, log: Path, wrapper: Sequence[str] = ()) -> subprocess.Popen[bytes]:
-    """Returns the driver's process, which leads a new process group. `values` has the format of `helm --set`."""
+    """Starts the driver in a new process group, and returns its process. `values` has the format of `helm --set`."""
     pod = _pod(version.chart, values)
     [container] = pod["containers"]
     sources = {volume["name"]: volume["hostPath"] for volume in pod["volumes"]}
-    # The machine's programs stand in for those of the image.
+    # There is no container image, so bind-mount the host's binaries into the container's root.
     lines = ["mount --mkdir -t tmpfs tmpfs /run/container", "cd /run/container", "mkdir usr etc proc sys old"]
     lines += [f"mount --bind /{name} {name}" for name in ("usr", "etc", "proc", "sys")]
     lines += ["ln -s usr/bin usr/sbin usr/lib usr/lib64 .", ": >driver"]
@@ -58,7 +58,11 @@ def start(version: Version, values: str, log: Path, wrapper: Sequence[str] = ())
     lines += ["pivot_root . old", "mount --make-rprivate /old", "umount --lazy /old"]
     if container["securityContext"].get("readOnlyRootFilesystem"):
         lines.append("mount -o remount,bind,ro /")
-    arguments = [it.replace("$(NODE_NAME)", NODE) for it in container["args"] if not it.startswith(CLUSTER_OPTIONS)]
+    arguments = [
+        argument.replace("$(NODE_NAME)", NODE)
+        for argument in container["args"]
+        if not argument.startswith(CLUSTER_OPTIONS)
+    ]
     lines.append("exec " + shlex.join([*wrapper, "/driver", *arguments]))
     command = ["unshare", "--mount", "--propagation=unchanged", "sh", "-ec", "\n".join(lines)]
     environment = {"PATH": "/usr/sbin:/usr/bin", "NODE_NAME": NODE}
@@ -71,13 +75,13 @@ def start(version: Version, values: str, log: Path, wrapper: Sequence[str] = ())
 
 @cache
 def _pod(chart: Path, values: str) -> dict[str, Any]:
-    """Renders the pod of the DaemonSet. Later runs reuse the result while the chart stays the same."""
+    """Returns the pod spec of the chart's DaemonSet. The result is cached on disk for each chart and `values`."""
     digest = hashlib.sha256(values.encode())
     for path in sorted(chart.rglob("*")):
         digest.update(path.read_bytes() if path.is_file() else b"")
     file = BUILT / "rendered-pods" / f"{digest.hexdigest()}.json"
     if not file.exists():
-        # The import takes longer than the rest of a start.
+        # Import yaml only on a cache miss, because the import takes longer than starting the driver.
         import yaml
 
         text = linux.run(os.environ["HELM"], "template", "loop", chart, "--kube-version=1.34.0", "--set", values)

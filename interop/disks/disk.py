@@ -1,4 +1,4 @@
-"""A node's disk: a file in memory behind a loop device."""
+"""Simulates a node's disk with a loop device that is backed by a file in memory."""
 
 import itertools
 import os
@@ -19,13 +19,16 @@ NUMBERS = itertools.count(1)
 
 
 class Disk:
-    """While the disk is plugged in, the test reaches its files at `path`, whatever the node has mounted."""
+    """A simulated disk with a file system.
+
+    The disk has its own mount at `path`, so the test can access its files even if the node has not mounted it.
+    """
 
     def __init__(self, fs: str, size: int) -> None:
         self.fs, self.name = fs, f"disk-{next(NUMBERS)}"
         self.path = Path("/run/disks", self.name)
         self.is_dead = False
-        # The file has no name, so it cannot be left behind.
+        # O_TMPFILE creates the backing file without a name, so a killed test cannot leave the file behind.
         self.file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
         os.ftruncate(self.file, size)
         linux.run(f"mkfs.{fs}", "-q", *MKFS_OPTIONS[fs], f"/proc/{os.getpid()}/fd/{self.file}")
@@ -35,17 +38,20 @@ class Disk:
     def plug_in(self) -> None:
         self.device, self.descriptor = linux.attach(self.file)
         self.is_dead = False
-        # The background work of ext4 would look like requests of the driver.
+        # Disable ext4's background initialization of inode tables, because tests would count it as the driver's I/O.
         linux.mount(self.device, self.path, self.fs, options="noinit_itable" if self.fs == "ext4" else "")
 
-    def blocks(self) -> Path:
-        """Saves the blocks as they are now, as a VM snapshot does."""
+    def save_blocks(self) -> Path:
+        """Copies the disk's current content to a file, as a VM snapshot does, and returns the file's path."""
         saved = Path(f"/run/blocks-{next(NUMBERS)}")
         linux.run("cp", f"/proc/{os.getpid()}/fd/{self.file}", saved)
         return saved
 
     def roll_back(self, saved: Path) -> None:
-        """Replaces all blocks. The node must not have the disk mounted."""
+        """Restores the disk's content from a file that `save_blocks` has written.
+
+        The node must unmount the disk first.
+        """
         self._unmount()
         assert soon(lambda: not linux.is_in_use(self.device))
         os.close(self.descriptor)
@@ -53,7 +59,7 @@ class Disk:
         self.plug_in()
 
     def reconnect(self) -> bool:
-        """Gives the disk a new device, as a reset of its bus does. Returns false if the old device stays in use."""
+        """Attaches the disk as a new device, as a bus reset does. Returns false if the old device stays in use."""
         self._unmount()
         if not soon(lambda: not linux.is_in_use(self.device)):
             return False
@@ -62,7 +68,7 @@ class Disk:
         return True
 
     def mount(self, at: Path, directory: str = "") -> None:
-        """Mounts the whole disk, or binds one of its directories."""
+        """Bind-mounts the disk's root directory, or its subdirectory `directory`, at the path `at`."""
         at.mkdir(parents=True, exist_ok=True)
         (self.path / directory).mkdir(parents=True, exist_ok=True)
         linux.mount(self.path / directory, at, flags=linux.MS_BIND)
@@ -70,8 +76,8 @@ class Disk:
     def die(self, *, silently: bool = False) -> None:
         """Makes all reads and writes fail until `reconnect`. Unsynced data is lost.
 
-        The kernel shuts an ext4 down when its device is removed, and so does this method unless `silently` is set.
-        Otherwise ext4 would take a block beyond the shrunken device for a lack of memory, and could retry for ever.
+        Unless `silently` is set, this method also shuts an ext4 down, as the kernel does when a device is removed.
+        Otherwise ext4 would mistake a block beyond the shrunken device for a lack of memory, and could retry forever.
         """
         if self.is_dead:
             return
@@ -98,19 +104,19 @@ class Disk:
         return status.f_bavail * status.f_frsize
 
     def occupy(self, name: str, leave: int) -> None:
-        """Grows a file until only `leave` bytes are free, or until the file system refuses."""
+        """Fills the disk with the file `name`, until only `leave` bytes are free or an allocation fails."""
         with (self.path / name).open("ab") as file:
-            # With a hole in the file, `cp` skips its unwritten blocks.
+            # Start the file with a hole, so that `cp` treats it as sparse and does not copy its unwritten blocks.
             file.truncate(max(file.tell(), MIB))
             for step in (64 * MIB, 4 * MIB, MIB // 4, 4096):
                 with suppress(OSError):
                     while self.free() - step >= leave:
                         os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step)
-                        # Btrfs counts new blocks only after a commit.
+                        # Sync, because Btrfs updates its free space only after a commit.
                         linux.sync(self.path)
 
     def requests(self) -> tuple[int, int]:
-        """The numbers of completed reads and writes."""
+        """Returns how many read requests and how many write requests the block device has completed."""
         fields = Path("/sys/block", self.device.name, "stat").read_text().split()
         return int(fields[0]), int(fields[4])
 

@@ -1,4 +1,4 @@
-"""What happens to the node of a seed: kills, reboots, and disks that leave, fail, fill up or are exchanged."""
+"""Injects faults into the simulated node: driver kills, reboots, and unmounted, failed, full or swapped disks."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -7,10 +7,10 @@ from random import Random
 from disks import linux, manual
 from disks.checks import Checks
 from disks.host import ROOT
-from disks.layout import BALLAST, DISK_SIZE, FOREIGN_FILE, Place
+from disks.layout import BALLAST, DISK_SIZE, FOREIGN_FILE, PoolMount
 from disks.linux import MIB
 from disks.model import Image, Storage, Violation
-from disks.waiting import PATIENCE
+from disks.waiting import DEFAULT_TIMEOUT
 from harness.processes import Failure
 
 Fault = Callable[[], None]
@@ -20,10 +20,11 @@ class Faults:
     def __init__(self, checks: Checks, random: Random) -> None:
         self.checks, self.workload, self.random = checks, checks.workload, random
         self.layout, self.host, self.history = checks.layout, checks.host, checks.history
-        self.copies: dict[Storage, list[Storage]] = {place.storage: [] for place in self.layout.places}
-        self.is_calm = True
+        self.copies: dict[Storage, list[Storage]] = {pool_mount.storage: [] for pool_mount in self.layout.pool_mounts}
+        self.is_fault_free = True
 
-        # Each seed has its own selection, because a fault that is always there hides the effects of others.
+        # Each seed uses a random subset of the faults, because a fault that always occurs can hide the
+        # effects of others.
         def some(*faults: Fault) -> list[Fault]:
             return [fault for fault in faults for _ in range(random.choice([0, 0, 1, 1, 3]))]
 
@@ -35,15 +36,15 @@ class Faults:
     def end_all(self) -> None:
         """Removes the cause of each fault, and checks that the driver recovers."""
         self.history.add("all faults end")
-        # First, because the pods of a dead disk may wait for a volume that is frozen on another disk
-        for place in sorted(self.layout.removable(), key=lambda place: place.storage.disk.is_dead):
-            self._bring_back(place)
+        # Restore the working disks first. Pods on a failed disk may wait for a volume that is frozen on another disk.
+        for pool_mount in sorted(self.layout.removable(), key=lambda pool_mount: pool_mount.storage.disk.is_dead):
+            self._restore_disk(pool_mount)
         for disk in list(self.layout.overcommitted):
             self.layout.make_space(disk)
-        self.checks.recovered()
-        self.is_calm = True
+        self.checks.check_recovery()
+        self.is_fault_free = True
 
-    # During calls
+    # Faults that are injected while CSI calls are running
 
     def kill(self) -> None:
         self._note("the container is killed")
@@ -59,31 +60,31 @@ class Faults:
 
     def reboot(self, cut_power: bool = False) -> None:
         self._note("the power is cut" if cut_power else "the node reboots")
-        self.host.reboot(cut_power=cut_power, end_pods=lambda: self.workload.collect(PATIENCE))
+        self.host.reboot(cut_power=cut_power, end_pods=lambda: self.workload.collect(DEFAULT_TIMEOUT))
         self.workload.lose_pods()
-        for place in self.layout.removable():
-            place.mounted = None
+        for pool_mount in self.layout.removable():
+            pool_mount.mounted = None
             if self.random.random() < self.late_share:
-                place.mount(None)
-                self.history.add(f"the disk of {place.at} is late")
+                pool_mount.mount(None)
+                self.history.add(f"the disk of {pool_mount.at} is late")
             else:
-                place.mount(place.storage)
+                pool_mount.mount(pool_mount.storage)
 
     def cut_power(self) -> None:
         self.reboot(cut_power=True)
 
     def unmount_disk(self) -> None:
-        if place := self._healthy_place():
-            self._note(f"the disk of {place.at} is unmounted")
-            place.mount(None)
+        if pool_mount := self._healthy_mount():
+            self._note(f"the disk of {pool_mount.at} is unmounted")
+            pool_mount.mount(None)
 
     def break_disk(self) -> None:
-        if place := self._healthy_place():
-            self._note(f"the disk of {place.at} fails")
-            place.storage.disk.die()
+        if pool_mount := self._healthy_mount():
+            self._note(f"the disk of {pool_mount.at} fails")
+            pool_mount.storage.disk.die()
 
     def fill_disk(self) -> None:
-        disk = self.random.choice(self.layout.places).storage.disk
+        disk = self.random.choice(self.layout.pool_mounts).storage.disk
         if not disk.is_dead:
             self._note(f"a foreign file fills {disk.name}")
             self.layout.overcommitted.add(disk)
@@ -92,32 +93,36 @@ class Faults:
                 disk.occupy(FOREIGN_FILE, 0)
 
     def mount_old_copy(self) -> None:
-        if place := self._healthy_place():
-            now = place.storage.changes
-            # The driver may use a copy of a pool that has not changed since.
-            if old := [it for it in self.copies[place.storage] if all(it.changes[key] < now[key] for key in now)]:
+        if pool_mount := self._healthy_mount():
+            now = pool_mount.storage.changes
+            # Use only a copy in which every pool is outdated, because the driver may accept an up-to-date copy.
+            if old := [
+                copy for copy in self.copies[pool_mount.storage] if all(copy.changes[key] < now[key] for key in now)
+            ]:
                 copy = self.random.choice(old)
-                self._note(f"the old copy on {copy.disk.name} is mounted at {place.at}")
-                place.mount(copy)
+                self._note(f"the old copy on {copy.disk.name} is mounted at {pool_mount.at}")
+                pool_mount.mount(copy)
             else:
                 self.back_up()
 
-    # Between calls
+    # Faults that are injected between batches of CSI calls
 
     def back_up(self) -> None:
-        """Copies a disk while its pods run."""
-        place = self._healthy_place()
-        if place and len(self.copies[place.storage]) < 2 and self.workload.collect(5):
-            # A temporary file of the driver may vanish meanwhile.
+        """Copies a disk's pools while their pods run, so that `mount_old_copy` can later mount the outdated copy."""
+        pool_mount = self._healthy_mount()
+        if pool_mount and len(self.copies[pool_mount.storage]) < 2 and self.workload.collect(5):
+            # The copy can fail if the driver deletes one of its temporary files meanwhile.
             with suppress(Failure):
-                copy = self.copy(place, place.storage.directory)
-                self.history.add(f"{place.at} is copied to {copy.disk.name}")
-                self.copies[place.storage].append(copy)
+                copy = self.copy(pool_mount, pool_mount.storage.directory)
+                self.history.add(f"{pool_mount.at} is copied to {copy.disk.name}")
+                self.copies[pool_mount.storage].append(copy)
 
     def exchange_disks(self) -> None:
-        first = self._healthy_place()
+        first = self._healthy_mount()
         paths = first.storage.changes.keys() if first else None
-        others = [it for it in self.layout.removable() if it is not first and it.storage.changes.keys() == paths]
+        others = [
+            place for place in self.layout.removable() if place is not first and place.storage.changes.keys() == paths
+        ]
         if first and others:
             self.end_all()
             second = self.random.choice(others)
@@ -126,23 +131,24 @@ class Faults:
             second.mount(None)
             first.mount(first.storage)
             second.mount(second.storage)
-            self.checks.recovered()
+            self.checks.check_recovery()
 
     def mount_blank_disk(self) -> None:
-        if place := self._healthy_place():
+        if pool_mount := self._healthy_mount():
             self.end_all()
-            self._note(f"a blank disk is mounted at {place.at}")
-            place.mount(Storage(self.layout.new_disk(), "", {}))
-            place.has_blank_disk = True
+            self._note(f"a blank disk is mounted at {pool_mount.at}")
+            pool_mount.mount(Storage(self.layout.new_disk(), "", {}))
+            pool_mount.has_blank_disk = True
 
-    def copy(self, place: Place, directory: str) -> Storage:
-        """Copies the pools to a new disk with the manual's commands."""
-        # The copies share no blocks, but thick volumes still reserve their size.
-        extra = 2 * sum(image.largest_size for image in self.images_on(place.storage)) + 16 * MIB
+    def copy(self, pool_mount: PoolMount, directory: str) -> Storage:
+        """Copies the pools at a mount point to a new disk, with the commands in docs/guides/loop-disks.md."""
+        # The new disk must be larger, because copied images no longer share blocks, and thick volumes still reserve
+        # their full size.
+        extra = 2 * sum(image.largest_size for image in self.images_on(pool_mount.storage)) + 16 * MIB
         disk = self.host.add_disk(fs=self.layout.fs, size=DISK_SIZE + extra)
-        copy, free = Storage(disk, directory, dict(place.storage.changes), is_copy=True), disk.free()
+        copy, free = Storage(disk, directory, dict(pool_mount.storage.changes), is_copy=True), disk.free()
         copy.path().mkdir(exist_ok=True)
-        manual.run_section("Replace a disk", POOL=ROOT / place.at, NEW=copy.path())
+        manual.run_section("Replace a disk", POOL=ROOT / pool_mount.at, NEW=copy.path())
         for name in (BALLAST, FOREIGN_FILE):
             (copy.path() / name).unlink(missing_ok=True)
         linux.sync(disk.path)
@@ -152,22 +158,26 @@ class Faults:
     def images_on(self, storage: Storage) -> list[Image]:
         return [image for image in self.workload.images if image.storage is storage]
 
-    def _bring_back(self, place: Place) -> None:
-        disk = place.storage.disk
+    def _restore_disk(self, pool_mount: PoolMount) -> None:
+        disk = pool_mount.storage.disk
         if disk.is_dead:
-            self.history.add(f"the pods of the failed disk of {place.at} terminate")
-            self.checks.end_pods(self.images_on(place.storage))
-            place.mount(None)
+            self.history.add(f"the pods of the failed disk of {pool_mount.at} terminate")
+            self.checks.end_pods(self.images_on(pool_mount.storage))
+            pool_mount.mount(None)
             if not disk.reconnect():
-                raise Violation("recovery", f"the failed disk of {place.at} stays in use without pods and mounts")
-        if place.mounted is not place.storage:
-            self.history.add(f"the disk of {place.at} is back")
-            place.mount(place.storage)
+                raise Violation("recovery", f"the failed disk of {pool_mount.at} stays in use without pods and mounts")
+        if pool_mount.mounted is not pool_mount.storage:
+            self.history.add(f"the disk of {pool_mount.at} is back")
+            pool_mount.mount(pool_mount.storage)
 
-    def _healthy_place(self) -> Place | None:
-        places = [it for it in self.layout.removable() if it.mounted is it.storage and not it.storage.disk.is_dead]
-        return self.random.choice(places) if places else None
+    def _healthy_mount(self) -> PoolMount | None:
+        pool_mounts = [
+            place
+            for place in self.layout.removable()
+            if place.mounted is place.storage and not place.storage.disk.is_dead
+        ]
+        return self.random.choice(pool_mounts) if pool_mounts else None
 
     def _note(self, event: str) -> None:
-        self.is_calm = False
+        self.is_fault_free = False
         self.history.add(f"FAULT: {event}")

@@ -1,4 +1,4 @@
-"""A node with a root disk, more disks, and the driver's container. The process has to call `linux.isolate` first."""
+"""Simulates a node with a root disk, additional disks, and the driver's container. Call `linux.isolate` first."""
 
 import http.client
 import itertools
@@ -25,18 +25,21 @@ KUBELET = ROOT / "kubelet"
 PLUGIN = KUBELET / "plugins/loop.csi.internal"
 FSTAB = Path("/etc/fstab")
 HTTP_PORT = 9808
-# The chart's default, in percent
+# The chart's default for `keepFree`: the percentage of the kubelet's disk that volumes must leave free
 KEEP_FREE = 20
 
 
 class Host:
     def __init__(self, log: Path, pools: Mapping[str, str], fs: str = "ext4", size: int = 512 * MIB) -> None:
-        """`pools` has the directory of each pool; that of `default` is dataDir. `fs` and `size` are the root disk's."""
+        """Creates a node whose root disk has the file system `fs` and `size` bytes.
+
+        `pools` maps each pool's name to its directory. The directory of the pool `default` is the chart's `dataDir`.
+        """
         self.log, self.pools = log, {"default": "var/lib/loop", **pools}
         self.version = Version.under_test()
         self.client = Client(PLUGIN / "csi.sock", KUBELET)
         self.process: subprocess.Popen[bytes] | None = None
-        # Loop devices belong to the whole machine. This part of each volume's name tells ours from the others.
+        # A unique part of each volume's name. It identifies this test's loop devices, which no namespace isolates.
         self.mark = f"{os.environ['DISKS_MARK']}-{os.urandom(2).hex()}-{os.urandom(2).hex()}"
         self.disks: list[Disk] = []
         self._groups: list[int] = []
@@ -56,7 +59,7 @@ class Host:
             linux.unmount(FSTAB)
         self.client.channel.close()
 
-    # Disks
+    # Methods that manage the node's disks
 
     def add_disk(self, at: str = "", fs: str = "ext4", size: int = 400 * MIB) -> Disk:
         disk = Disk(fs, size)
@@ -74,7 +77,7 @@ class Host:
             file.write(f"LABEL={Path(at).name} {ROOT / at} {fs} nofail 0 2\n")
 
     def reboot(self, *, cut_power: bool = False, end_pods: Callable[[], object] = lambda: None) -> None:
-        """Afterwards only the root disk is mounted, and the driver does not run."""
+        """Simulates a reboot or a power cut. Afterwards, only the root disk is mounted, and the driver is stopped."""
         if not cut_power:
             self.stop()
         self.kill()
@@ -90,7 +93,7 @@ class Host:
         self._mount_root()
 
     def roll_back(self, saved: Mapping[Disk, Path]) -> None:
-        """Reboots with earlier blocks on some disks."""
+        """Reboots the node, and restores each disk in `saved` to its saved content, as a VM rollback does."""
         self.reboot()
         self._release_mounts()
         for disk, blocks in saved.items():
@@ -102,17 +105,17 @@ class Host:
             linux.thaw(point)
 
     def loop_devices(self) -> list[str]:
-        """The file name of each attached image."""
+        """Returns the name of the image file behind each loop device of this node's volumes."""
         return sorted(linux.loop_devices(self.mark).values())
 
-    # The driver
+    # Methods that control the driver's container
 
     def start(self, wrapper: Sequence[str] = ()) -> None:
         if not self.try_start(wrapper):
             raise Failure(f"the driver does not start:\n{self.last_log_lines(5)}")
 
     def try_start(self, wrapper: Sequence[str] = ()) -> bool:
-        """Returns whether the driver answers."""
+        """Starts the driver, and returns whether it responds to GetPluginInfo in time."""
         values = [f"kubeletDir={KUBELET}", f"dataDir={ROOT / self.pools['default']}"]
         values += [f"pools.{name}={ROOT / path}" for name, path in self.pools.items() if name != "default"]
         with suppress(OSError):
@@ -120,17 +123,17 @@ class Host:
         self.process = container.start(self.version, ",".join(values), self.log, wrapper)
         self._groups.append(self.process.pid)
 
-        def answers() -> bool:
+        def responds() -> bool:
             self.client.reconnect()
             return code(self.client.call, "GetPluginInfo", timeout=5) == "OK"
 
-        return soon(lambda: not self.is_running() or answers()) and self.is_running()
+        return soon(lambda: not self.is_running() or responds()) and self.is_running()
 
     def is_running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
     def stop(self) -> None:
-        """Terminates the container as the kubelet does."""
+        """Stops the driver's container as the kubelet does: with SIGTERM, and with SIGKILL after a grace period."""
         if self.process:
             self.process.terminate()
             soon(lambda: not self.is_running())
@@ -141,7 +144,7 @@ class Host:
         self.start()
 
     def kill(self, *, children: bool = True) -> None:
-        """Kills the driver. With `children`, that includes the child processes of all earlier drivers."""
+        """Kills the driver. With `children`, it also kills the child processes of this and all earlier driver runs."""
         groups, self._groups = (self._groups, []) if children else ([], self._groups)
         for group in groups:
             with suppress(ProcessLookupError):
@@ -149,7 +152,7 @@ class Host:
         if self.process:
             self.process.kill()
             if not soon(lambda: not self.is_running(), 5):
-                # A thread that waits for a frozen volume cannot end.
+                # Thaw the volumes, because even SIGKILL cannot end a thread that is blocked on a frozen file system.
                 self.thaw()
             self.process.wait(30)
         for group in groups:
@@ -167,7 +170,7 @@ class Host:
         )
 
     def metrics(self) -> str:
-        """Is empty while the driver does not answer."""
+        """Returns the driver's Prometheus metrics, or an empty string if the driver does not respond."""
         connection = http.client.HTTPConnection("127.0.0.1", HTTP_PORT, timeout=10)
         try:
             connection.request("GET", "/metrics")
@@ -183,7 +186,7 @@ class Host:
     def last_log_lines(self, count: int) -> str:
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-count:])
 
-    # Names as Kubernetes chooses them
+    # Methods that generate volume and snapshot names in Kubernetes' format, such as `pvc-UID`
 
     def volume(self, pool: str = "default", **fields: Any) -> Volume:
         return Volume(f"pvc-{self._uid()}", pool, **fields)
@@ -192,7 +195,7 @@ class Host:
         return Snapshot(f"snapshot-{self._uid()}")
 
     def shorten(self, text: str) -> str:
-        """Leaves only the number of each UID."""
+        """Replaces each generated UID in `text` with its sequence number, which gives short names such as `pvc-7`."""
         return re.sub(f"{self.mark}-0000-0*", "", text)
 
     def _uid(self) -> str:

@@ -1,4 +1,4 @@
-"""Chooses the pools of a seed and their disks, and keeps track of what is mounted where."""
+"""Chooses the storage pools of a seed and their disks, and tracks which disk is mounted at each mount point."""
 
 import os
 from dataclasses import dataclass
@@ -11,27 +11,29 @@ from disks.host import KEEP_FREE, ROOT, Host
 from disks.linux import MIB
 from disks.model import Storage
 
-# XFS needs 300 MiB. A ballast file takes most of each disk, so that few writes fill the rest.
+# The size of a disk. XFS needs at least 300 MiB, so a filler file (`BALLAST`) takes most of the space, and a few writes
+# can fill the rest.
 DISK_SIZE = 512 * MIB
 BALLAST, FOREIGN_FILE = "ballast", "foreign"
 
 
 @dataclass(eq=False)
-class Place:
+class PoolMount:
     """A directory of the node that is, or can become, the mount point of a disk with pools."""
 
     at: str
-    # The path of each pool below `at`
+    # Maps each pool's name to its directory, relative to the mount point.
     pools: dict[str, str]
-    # What belongs here
+    # The disk and directory with the pools' current data, which should be at this mount point
     storage: Storage
-    # What is mounted here now
+    # The disk and directory that are actually mounted here, or None if nothing is mounted
     mounted: Storage | None = None
-    # A blank disk is a valid pool, but the test would lose sight of new volumes on it.
+    # Whether an empty disk is temporarily mounted here. The driver would accept new volumes on that disk, but the test
+    # creates none, because it could not track them.
     has_blank_disk: bool = False
 
     def mount(self, storage: Storage | None) -> None:
-        """Replaces the mount. Pods keep the old disk in use."""
+        """Unmounts the current disk, and mounts `storage` unless it is None. Running pods keep using the old disk."""
         if self.mounted:
             linux.unmount(ROOT / self.at)
         if storage:
@@ -48,8 +50,8 @@ class Layout:
         kinds = random.choice([kinds, kinds, [random.choice(kinds)]])
         self.kinds = {name: random.choice(kinds) for name in names}
         self.host = Host(log, {}, fs, DISK_SIZE)
-        self.places: list[Place] = []
-        # The disks on which foreign files or thin volumes may have taken space that the driver had reserved
+        self.pool_mounts: list[PoolMount] = []
+        # The disks on which thin volumes or files of other programs may have taken space that the driver had reserved
         self.overcommitted: set[Disk] = set()
 
     def build(self) -> None:
@@ -65,14 +67,15 @@ class Layout:
             kind = self.kinds[next(iter(pools))]
             disk = root if kind == "root" else self.new_disk()
             storage = Storage(disk, {"root": at, "bind": "k8s"}.get(kind, ""), dict.fromkeys(pools.values(), 0))
-            self.places.append(Place(at, pools, storage))
+            self.pool_mounts.append(PoolMount(at, pools, storage))
             (ROOT / at).mkdir(parents=True)
             if kind != "root":
-                self.places[-1].mount(storage)
+                self.pool_mounts[-1].mount(storage)
                 if self.has_fstab:
                     self.host.add_to_fstab(at, self.fs)
             for name, path in pools.items():
-                # A named pool that is not a mount point needs this directory.
+                # Create the pool's directory if it is not a mount point. Except for the default pool, the driver then
+                # also requires the subdirectory `volumes`.
                 if path or kind == "root":
                     (ROOT / at / path / ("" if name == "default" else "volumes")).mkdir(parents=True, exist_ok=True)
         for disk in self.host.disks:
@@ -83,14 +86,14 @@ class Layout:
         disk.occupy(BALLAST, self.space)
         return disk
 
-    def place_of(self, pool: str) -> Place:
-        return next(place for place in self.places if pool in place.pools)
+    def mount_of(self, pool: str) -> PoolMount:
+        return next(pool_mount for pool_mount in self.pool_mounts if pool in pool_mount.pools)
 
-    def removable(self) -> list[Place]:
-        return [place for place in self.places if place.storage.disk is not self.host.root_disk]
+    def removable(self) -> list[PoolMount]:
+        return [pool_mount for pool_mount in self.pool_mounts if pool_mount.storage.disk is not self.host.root_disk]
 
     def make_space(self, disk: Disk, least: int = 24 * MIB) -> None:
-        """Deletes foreign files, as the operator of a full disk does."""
+        """Frees space on a disk, as an operator would, by deleting or shrinking the test's filler files."""
         (disk.path / FOREIGN_FILE).unlink(missing_ok=True)
         linux.sync(disk.path)
         if disk.free() < least:

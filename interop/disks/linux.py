@@ -31,7 +31,7 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True)
 class Extents:
-    """The bytes of a file that need a new block when they are written."""
+    """Counts the bytes of a file that need new disk blocks when they are written: shared extents and holes."""
 
     shared: int
     holes: int
@@ -47,7 +47,7 @@ def run(*command: Argument) -> str:
 def isolate() -> None:
     """Gives this thread and its future threads their own mounts, an empty /run, and a network with only loopback."""
     _check(LIBC.unshare(CLONE_NEWNS | CLONE_NEWNET), "unshare")
-    # The children of a killed driver become ours, so that we can wait for them.
+    # Adopt the child processes of a killed driver, so that the test can wait for them.
     _check(LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0), "prctl")
     mount("none", "/", flags=MS_REC | MS_PRIVATE)
     mount("tmpfs", "/run", "tmpfs", options="mode=755")
@@ -61,7 +61,7 @@ def mount(source: Argument, target: Argument, fs: str = "", flags: int = 0, opti
 
 
 def unmount(target: Argument) -> None:
-    """Works like `umount --lazy`."""
+    """Unmounts `target` even if it is in use, as `umount --lazy` does."""
     _check(LIBC.umount2(os.fsencode(target), MNT_DETACH), f"unmount {target}")
 
 
@@ -89,7 +89,10 @@ def thaw(directory: Argument) -> None:
 
 
 def attach(file: int) -> tuple[Path, int]:
-    """Returns a loop device for a file, and its descriptor. The kernel detaches the device after its last use."""
+    """Attaches a file to a free loop device, and returns the device's path and an open descriptor.
+
+    The kernel detaches the device after its last user has closed it.
+    """
     configuration = struct.pack("II52xI240x", file, 0, LO_FLAGS_AUTOCLEAR)
     with open("/dev/loop-control", "rb") as control:
         for _ in range(500):
@@ -99,7 +102,7 @@ def attach(file: int) -> tuple[Path, int]:
                     fcntl.ioctl(opened, LOOP_CONFIGURE, configuration)
                     return device, os.dup(opened.fileno())
             except OSError as error:
-                # Another process has taken or removed the free device.
+                # Retry if another process has taken or removed the free loop device meanwhile.
                 if error.errno not in (errno.EBUSY, errno.ENOENT, errno.ENXIO):
                     raise
                 time.sleep(0.01)
@@ -120,7 +123,7 @@ def shut_down(directory: int) -> None:
 
 
 def is_in_use(device: Path) -> bool:
-    """Whether a device has a mounted file system in any namespace, even after a lazy unmount."""
+    """Returns whether a device has a mounted file system in any namespace, even after a lazy unmount."""
     try:
         os.close(os.open(device, os.O_RDONLY | os.O_EXCL))
     except OSError as error:
@@ -129,19 +132,19 @@ def is_in_use(device: Path) -> bool:
 
 
 def loop_devices(word: str) -> dict[Path, str]:
-    """The loop devices whose file has this word in its name, and that name."""
+    """Returns a map from loop device to backing file name, for the file names that contain `word`."""
     names = {Path("/dev", entry.name): _backing_file(entry.name) for entry in Path("/sys/block").glob("loop*")}
     return {device: name for device, name in names.items() if word in name}
 
 
 def detach_all(word: str, seconds: float = 20) -> None:
-    """Detaches the loop devices whose file has this word in its name. Their mounts have to be gone."""
+    """Detaches the loop devices whose backing file has `word` in its name. Unmount the devices first."""
     start = time.monotonic()
     while devices := loop_devices(word):
         if time.monotonic() > start + seconds:
             raise Failure(f"cannot detach {devices}")
         for device in devices:
-            # While it is open, the device cannot pass to another process's file.
+            # Check the backing file again while the device is open, because no other process can reuse an open device.
             with suppress(OSError), open(device, "rb", buffering=0) as opened:
                 if word in _backing_file(device.name):
                     fcntl.ioctl(opened, LOOP_CLR_FD)
@@ -175,7 +178,7 @@ def can_grow_mounted_ext4() -> bool:
 
 
 def _thaw_unmounted(device: Path) -> None:
-    """A frozen file system outlives its last mount, and only a new mount can thaw it."""
+    """Mounts a device temporarily to thaw its file system. A frozen file system keeps an unmounted device in use."""
     with tempfile.TemporaryDirectory() as point:
         script = f"mount {device} {point} && fsfreeze --unfreeze {point}"
         subprocess.run(["unshare", "--mount", "sh", "-c", script], capture_output=True, check=False)

@@ -1,6 +1,7 @@
-"""The operator of a seed, who works on the node while pods run and retry.
+"""Simulates a human operator who replaces disks and moves or restores files while pods are running.
 
-The operator follows the manual or skips some of its steps, and does only what a refusal says to get out of trouble.
+The operator follows docs/guides/loop-disks.md, but may skip steps. If the driver then refuses a call, the operator does
+only what the error message advises.
 """
 
 import json
@@ -18,7 +19,7 @@ from disks.client import CallError, Volume
 from disks.disk import Disk
 from disks.faults import Faults
 from disks.host import KUBELET, ROOT
-from disks.layout import BALLAST, Place
+from disks.layout import BALLAST, PoolMount
 from disks.linux import MIB
 from disks.model import Image, Versions, Violation
 from disks.waiting import soon
@@ -31,17 +32,20 @@ class Operator:
     def __init__(self, faults: Faults, random: Random) -> None:
         self.faults, self.checks, self.workload, self.random = faults, faults.checks, faults.workload, random
         self.layout, self.host, self.history = faults.layout, faults.host, faults.history
-        self.sibling: tuple[Disk, Volume] | None = None
+        self.cloned_vm: tuple[Disk, Volume] | None = None
         actions = [self.replace_disk, self.restore_image, self.move_image, self.reset_kubelet]
         self.actions: list[Callable[[], None]] = [
             action for action in actions for _ in range(random.choice([0, 1, 1, 3]))
         ]
-        # Pools on the root disk meet the faults of disks only after they have moved.
+        # Replace disks more often if all pools are on the root disk, because most disk faults affect only other disks.
         self.actions += [self.replace_disk] * (1 if self.layout.removable() else 4)
         BACKUPS.mkdir()
 
     def clone_vm(self) -> None:
-        """Runs a clone of the new node, which creates a volume. Its disk comes to this node later."""
+        """Simulates a clone of this node's VM, which creates a volume on its own copy of a pool's disk.
+
+        `add_disk_of_clone` later mounts that disk on the original node.
+        """
         self._log("the VM is cloned")
         host, disk = self.host, self.host.add_disk(fs=self.layout.fs)
         pool = self.random.choice(list(host.pools))
@@ -51,7 +55,7 @@ class Operator:
         (disk.path / BALLAST).unlink(missing_ok=True)
         disk.mount(ROOT / host.pools[pool])
         host.start()
-        self.sibling = disk, host.client.create(host.volume(pool, size=MIB, fs=None))
+        self.cloned_vm = disk, host.client.create(host.volume(pool, size=MIB, fs=None))
         host.stop()
         linux.unmount(ROOT / host.pools[pool])
         shutil.rmtree(KUBELET)
@@ -61,9 +65,9 @@ class Operator:
         self.actions += [self.add_disk_of_clone] * 3
 
     def add_disk_of_clone(self) -> None:
-        if not self.sibling:
+        if not self.cloned_vm:
             return
-        (disk, volume), self.sibling = self.sibling, None
+        (disk, volume), self.cloned_vm = self.cloned_vm, None
         self.faults.end_all()
         self.host.pools["rescue"] = RESCUE
         self.host.restart()
@@ -80,48 +84,52 @@ class Operator:
         self.host.remove_disk(disk)
 
     def replace_disk(self) -> None:
-        """Copies or moves pools to a new disk. A copied directory keeps its old files under the new mount."""
+        """Copies or moves the pools of one mount point to a new disk, and mounts the new disk there.
+
+        After a copy from the root disk, the old files stay hidden under the new mount.
+        """
         self.faults.end_all()
-        place = self.random.choice(self.layout.places)
-        storage, images = place.storage, self.faults.images_on(place.storage)
+        pool_mount = self.random.choice(self.layout.pool_mounts)
+        storage, images = pool_mount.storage, self.faults.images_on(pool_mount.storage)
         is_drained, is_move = self._maybe(), self._maybe()
         if is_drained:
             self.checks.end_pods(images)
         if self._maybe(0.3):
             self.faults.restart()
-        copy, copied = self.faults.copy(place, self.random.choice(["", "k8s"])), _versions(images)
-        self._log(f"{place.at} is {'moved' if is_move else 'copied'} to {copy.disk.name}/{copy.directory}")
-        with self._handling(images):
+        copy, copied = self.faults.copy(pool_mount, self.random.choice(["", "k8s"])), _versions(images)
+        self._log(f"{pool_mount.at} is {'moved' if is_move else 'copied'} to {copy.disk.name}/{copy.directory}")
+        with self._maintaining(images):
             if is_move:
-                self._remove_pools(place)
+                self._remove_pools(pool_mount)
             elif storage.disk is not self.host.root_disk:
                 self.faults.copies[storage].append(replace(storage, changes=dict(storage.changes)))
             if self._maybe():
                 self.host.restart()
-            self.checks.always()
+            self.checks.check_safety()
             if not is_drained:
                 self._let_pods_work(images)
                 if self._maybe():
                     self._stop_pods(images)
-            self._log(f"{copy.disk.name} is mounted at {place.at}")
+            self._log(f"{copy.disk.name} is mounted at {pool_mount.at}")
             if storage.disk is not self.host.root_disk:
                 self.layout.overcommitted.discard(storage.disk)
             elif self.layout.has_fstab:
-                self.host.add_to_fstab(place.at, self.layout.fs)
+                self.host.add_to_fstab(pool_mount.at, self.layout.fs)
             storage.disk, storage.directory, storage.is_copy = copy.disk, copy.directory, True
-            place.mount(storage)
+            pool_mount.mount(storage)
             if not is_drained:
                 self._follow_advice(copied)
-        self.checks.recovered()
-        # Until a pool changes, the original is as good as the copy.
-        for pool in place.pools:
+        self.checks.check_recovery()
+        # Create a volume in each pool, so that the old disk becomes outdated. Until then, the driver
+        # accepts either disk.
+        for pool in pool_mount.pools:
             probe = self.workload.create(self.host.volume(pool, size=MIB, fs=None))
             self.checks.finish_tasks()
             if not probe.exists:
                 raise Violation("recovery", f"pool {pool} refuses a volume on its new disk")
 
     def restore_image(self) -> None:
-        """Loses an image and restores its backup, while users want the image."""
+        """Deletes a volume's or snapshot's image file and restores it from a backup, while the workload continues."""
         self.faults.end_all()
         if not self.workload.images:
             return
@@ -130,12 +138,12 @@ class Operator:
         file, backup = image.file(), BACKUPS / "image"
         metadata = json.loads(file.with_suffix(".json").read_text())
         if self._maybe(0.3):
-            # As an earlier version has written it
+            # Simulate metadata from an earlier version of the driver, which did not write `min_size`.
             metadata.pop("min_size", None)
             self._make_space(image.storage.disk, image)
             file.with_suffix(".json").write_text(json.dumps(metadata))
         linux.run("cp", file, backup)
-        with self._handling([image]):
+        with self._maintaining([image]):
             self._log(f"the image of {image.name} is lost")
             file.unlink()
             if self._maybe(0.3):
@@ -151,7 +159,7 @@ class Operator:
                 for _ in self._copy_slowly(backup, file):
                     self._let_users_work()
                     self._make_space(image.storage.disk, image)
-                # Backup tools end with this step. Without it, the driver waits 30 s for more writes.
+                # Restore the modification time, as backup tools do. Otherwise the driver waits 30 s for more writes.
                 os.utime(file, ns=(backup.stat().st_atime_ns, backup.stat().st_mtime_ns))
             self._log(f"the image of {image.name} is restored")
         linux.sync(file.parent)
@@ -160,9 +168,11 @@ class Operator:
     def move_image(self) -> None:
         """Moves the files of a volume to another pool, as `mv` does between two disks."""
         self.faults.end_all()
-        place = self.random.choice(self.layout.places)
-        path = self.random.choice(list(place.pools.values()))
-        others = [it for it in self.workload.volumes() if (it.storage, it.pool_path) != (place.storage, path)]
+        pool_mount = self.random.choice(self.layout.pool_mounts)
+        path = self.random.choice(list(pool_mount.pools.values()))
+        others = [
+            image for image in self.workload.volumes() if (image.storage, image.pool_path) != (pool_mount.storage, path)
+        ]
         if not others:
             return
         image = self.random.choice(others)
@@ -170,10 +180,10 @@ class Operator:
         if is_drained:
             self.checks.end_pods([image])
         source, copied = image.file(), _versions([image])
-        target = place.storage.path() / path / "volumes"
-        self._log(f"{image.name} is moved to {place.at}/{path}")
-        self._make_space(place.storage.disk, image)
-        with self._handling([image]):
+        target = pool_mount.storage.path() / path / "volumes"
+        self._log(f"{image.name} is moved to {pool_mount.at}/{path}")
+        self._make_space(pool_mount.storage.disk, image)
+        with self._maintaining([image]):
             for file in (source, source.with_suffix(".json")):
                 linux.run("cp", "-a", "--reflink=never", file, target)
                 file.unlink()
@@ -181,39 +191,45 @@ class Operator:
                     self._let_pods_work([image])
             for directory in (target, source.parent):
                 linux.sync(directory)
-            image.storage, image.pool_path, place.storage.is_copy = place.storage, path, True
+            image.storage, image.pool_path, pool_mount.storage.is_copy = pool_mount.storage, path, True
             if is_drained:
                 self.checks.start_pods([image])
             else:
                 self._follow_advice(copied)
 
     def reset_kubelet(self) -> None:
-        """As `kubeadm reset` and a reboot do. Afterwards, the driver can wait only for the disks in /etc/fstab."""
+        """Reboots the node and deletes the kubelet's directory, as `kubeadm reset` does.
+
+        The driver loses its record of the disks, so the test mounts a disk late only if /etc/fstab lists it.
+        """
         self.faults.end_all()
         self.faults.reboot()
         self._log("the kubelet's directory is reset")
         shutil.rmtree(KUBELET)
-        for place in self.layout.removable():
-            place.mount(None if self.layout.has_fstab and self._maybe(0.7) else place.storage)
+        for pool_mount in self.layout.removable():
+            pool_mount.mount(None if self.layout.has_fstab and self._maybe(0.7) else pool_mount.storage)
         self._let_users_work()
         self.faults.end_all()
 
-    def _remove_pools(self, place: Place) -> None:
-        """The second half of `mv`. The driver gets calls meanwhile."""
-        for path in place.pools.values():
-            directory = ROOT / place.at / path
+    def _remove_pools(self, pool_mount: PoolMount) -> None:
+        """Deletes the pools' old files, as `mv` does after copying them. The driver may get list calls meanwhile."""
+        for path in pool_mount.pools.values():
+            directory = ROOT / pool_mount.at / path
             entries = sorted(entry for entry in directory.iterdir() if entry.name != BALLAST)
             is_slow = self._maybe()
             for entry in self.random.sample(entries, len(entries)):
                 linux.run("rm", "-rf", entry)
                 if is_slow:
-                    self.checks.always()
-            # A mount point stays.
+                    self.checks.check_safety()
+            # rmdir fails if the pool's directory is a mount point, which is expected.
             with suppress(OSError):
                 directory.rmdir()
 
     def _copy_slowly(self, source: Path, target: Path) -> Iterator[None]:
-        """Pauses in the middle. Some tools set the size first, and some transfers break off and resume."""
+        """Copies a file, and yields once at a random offset, so that the caller can act on the incomplete copy.
+
+        Like real backup tools, it may set the final size before the pause, or close the file and resume later.
+        """
         data = source.read_bytes()
         middle = self.random.randrange(len(data))
         with target.open("wb") as file:
@@ -230,7 +246,10 @@ class Operator:
             file.write(data[os.fstat(file.fileno()).st_size :])
 
     def _follow_advice(self, copied: dict[Image, Versions]) -> None:
-        """Restarts the pods. They get their newest data, unless the operator was asked to accept the copy."""
+        """Restarts the pods of copied volumes, and runs `confirm-disk` if an error of the driver advises that.
+
+        The pods must read their newest data. Only after `confirm-disk` may they read the older data in `copied`.
+        """
         self._stop_pods(copied)
         for image in copied:
             if image.is_volume():
@@ -259,17 +278,17 @@ class Operator:
             raise Violation("advice", "; ".join(refusals))
 
     def _stop_pods(self, images: Collection[Image]) -> None:
-        self.checks.supervise()
+        self.checks.restart_exited_driver()
         self.checks.end_pods(images)
 
     def _let_users_work(self) -> None:
         if self._maybe(0.2):
             self.faults.kill()
-        self.checks.supervise()
+        self.checks.restart_exited_driver()
         self.workload.choose()
         self.workload.launch()
         self.workload.collect(10)
-        self.checks.always()
+        self.checks.check_safety()
 
     def _let_pods_work(self, images: Collection[Image]) -> None:
         for image in images:
@@ -282,21 +301,21 @@ class Operator:
         time.sleep(self.random.choice([0, 0, 2.5]))
 
     def _make_space(self, disk: Disk, image: Image) -> None:
-        """The driver has reserved nothing for the operator's copy."""
+        """Frees disk space for a manual copy of `image`, because the driver has reserved no space for that copy."""
         self.layout.overcommitted.add(disk)
         self.layout.make_space(disk, image.largest_size + 24 * MIB)
 
     @contextmanager
-    def _handling(self, images: Collection[Image]) -> Iterator[None]:
-        self.workload.handled.update(images)
+    def _maintaining(self, images: Collection[Image]) -> Iterator[None]:
+        self.workload.under_maintenance.update(images)
         yield
-        self.workload.handled.clear()
+        self.workload.under_maintenance.clear()
 
     def _maybe(self, share: float = 0.5) -> bool:
         return self.random.random() < share
 
     def _log(self, event: str) -> None:
-        self.faults.is_calm = False
+        self.faults.is_fault_free = False
         self.history.add(f"OPERATOR: {event}")
 
 

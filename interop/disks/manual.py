@@ -18,7 +18,7 @@ def run_section(heading: str, **variables: Path) -> None:
 
 
 def confirm_as_advised(host: Host, refusal: str) -> str | None:
-    """Runs `confirm-disk` if a refusal names that command. Returns the pool."""
+    """Runs `confirm-disk` if the driver's error message advises it. Returns the confirmed pool's name, or None."""
     advice = re.search("`csi-driver-loop confirm-disk (.*?)`", refusal)
     if not advice:
         return None

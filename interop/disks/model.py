@@ -1,4 +1,4 @@
-"""What the randomized test knows: the images that must exist, the data that they may hold, and the invariants."""
+"""The randomized test's expected state: which volumes and snapshots exist, their allowed data, and the invariants."""
 
 import struct
 import time
@@ -26,7 +26,8 @@ INVARIANTS = {
 }
 SECTOR, PAGE, PAGE_DISTANCE = 512, 4096, 128 << 10
 
-# The number of a MiB, and whether this is its scattered pages or the rest
+# Identifies a part of a volume's data. The number is the index of a 1 MiB chunk. The flag is true for the pages of that
+# chunk that a scattered write changes (see `pages`), and false for the rest of the chunk.
 Part = tuple[int, bool]
 Versions = dict[Part, frozenset[int]]
 
@@ -43,37 +44,40 @@ class History:
         self.lines: list[str] = []
 
     def add(self, event: str) -> None:
-        # The clock is that of the driver's log.
+        # Use UTC, so that the timestamps match the driver's log.
         self.lines.append(f"{datetime.now(UTC).time().isoformat('milliseconds')} {event}")
 
     def violate(self, invariant: str, details: str) -> None:
-        """Ends the seed, unless the invariant is turned off."""
+        """Logs the violation of an invariant, and raises `Violation` unless `--without` has disabled the invariant."""
         self.add(f"VIOLATION of {invariant}: {details}")
         if invariant not in self.ignored:
             raise Violation(invariant, details)
 
 
 class Content:
-    """The versions that each part of a pod's data may have. Version 0 is zeros."""
+    """Tracks which data a pod may read from each part of a volume.
+
+    Each write has a unique version number, which determines the written bytes. Version 0 means unwritten zeros.
+    """
 
     def __init__(self) -> None:
         self.versions: Versions = {}
 
     def allow(self, parts: Collection[Part], version: int) -> None:
-        """A write has begun."""
+        """Records that a write has begun, so these parts may contain either their old data or the new `version`."""
         for part in parts:
             self.versions[part] = self.versions.get(part, frozenset([0])) | {version}
 
     def require(self, parts: Collection[Part], version: int) -> None:
-        """A write is synced."""
+        """Records that a write has been synced, so these parts must contain `version`."""
         self.versions.update(dict.fromkeys(parts, frozenset([version])))
 
     def allow_older(self, older: Versions) -> None:
-        """The operator has accepted a copy with these versions."""
+        """Also allows the data versions in `older`, after the operator has confirmed an outdated copy of the volume."""
         self.versions = {part: now | older.get(part, {0}) for part, now in self.versions.items()}
 
     def difference(self, path: Path) -> str | None:
-        """Describes the first data in a file or device that the model does not allow."""
+        """Describes the first unexpected data in a file or device. Returns None if all data is as expected."""
         if not path.exists():
             return None if all(0 in versions for versions in self.versions.values()) else "the pod's file is gone"
         with path.open("rb") as file:
@@ -88,20 +92,23 @@ class Content:
                     start, end = page % MIB, page % MIB + PAGE
                     block = start - start % PAGE_DISTANCE
                     around = found[block:start] + found[end : block + PAGE_DISTANCE]
-                    if wrong := _wrong(found[start:end], index, versions) or _wrong(around, index, rest):
+                    if wrong := _describe_mismatch(found[start:end], index, versions) or _describe_mismatch(
+                        around, index, rest
+                    ):
                         return wrong
         return None
 
 
 @dataclass(eq=False)
 class Storage:
-    """The directories of one or more pools, which move together from disk to disk."""
+    """The disk and directory that hold one or more pools. These pools always move to another disk together."""
 
     disk: Disk
     directory: str
-    # Counts the acknowledged changes in each pool, by its path below `directory`.
+    # Counts the successful creations, deletions and writes in each pool. The key is the pool's path below `directory`.
     changes: dict[str, int]
-    # After `cp`, unwritten parts of thick volumes are holes.
+    # Whether images were copied here by hand. `cp` turns the preallocated, unwritten blocks of thick
+    # volumes into holes.
     is_copy: bool = False
 
     def path(self) -> Path:
@@ -110,27 +117,28 @@ class Storage:
 
 @dataclass(eq=False)
 class Image:
-    """A volume or snapshot, from the first call that creates it until a call has deleted it."""
+    """The expected state of a volume or snapshot, from the first attempt to create it until its deletion."""
 
     object: Volume | Snapshot
-    # For a snapshot, the volume as it was then
+    # The volume itself or, for a snapshot, the settings of the source volume when the snapshot was requested
     volume: Volume
     storage: Storage
     pool_path: str
     content: Content = field(default_factory=Content)
-    # The size that a clone needs; an expansion that has failed may have grown the image.
+    # The largest size ever requested. A clone needs this size, because even a failed expansion may have
+    # grown the image.
     largest_size: int = 0
     exists: bool = False
-    # The same for all images that were copied from each other
+    # An ID that a volume has in common with its clones, snapshots and restores, which may share disk blocks
     family: UUID = field(default_factory=uuid4)
     # The clones, restores and snapshots that are being made from this image
     copies: list["Image"] = field(default_factory=list)
-    # From the first NodeStageVolume until NodeUnstageVolume has succeeded
+    # Whether the volume may be staged: true from the first NodeStageVolume attempt until NodeUnstageVolume succeeds
     is_staged: bool = False
     has_pod: bool = False
-    # After an I/O error, only a new mount helps.
+    # Whether the pod has had an I/O error, so that the volume must be unmounted before it is used again
     is_broken: bool = False
-    # Whether writes have needed new blocks since the volume was staged, as they do after a snapshot
+    # Whether writes may have needed new disk blocks since the volume was staged, for example after a snapshot
     needs_blocks: bool = False
 
     @property
@@ -154,14 +162,14 @@ def pattern(version: int, index: int, length: int = MIB) -> bytes:
 
 
 def pages(index: int) -> range:
-    """The offsets of the scattered pages in a MiB."""
+    """Returns the offsets of the 4 KiB pages that a scattered write changes in the 1 MiB chunk number `index`."""
     return range(index * MIB + index * 7 * PAGE % PAGE_DISTANCE, (index + 1) * MIB, PAGE_DISTANCE)
 
 
-def _wrong(found: bytes, index: int, versions: frozenset[int]) -> str | None:
+def _describe_mismatch(found: bytes, index: int, versions: frozenset[int]) -> str | None:
     if any(found == pattern(version, index, len(found)) for version in versions):
         return None
-    # An interrupted write leaves a mix.
+    # Check each sector separately, because an interrupted write leaves a mix of old and new sectors.
     allowed = {pattern(version, index, SECTOR) for version in versions}
     for start in range(0, len(found), SECTOR):
         if found[start : start + SECTOR] not in allowed:

@@ -1,4 +1,4 @@
-"""The steps that the named tests share."""
+"""Helpers for the test_*.py files, which create, write and read volumes on a simulated node."""
 
 import os
 import re
@@ -30,20 +30,20 @@ class Node(Host):
         return self.client.create_snapshot(self.snapshot(), volume)
 
     def write(self, volume: Volume, text: str) -> Volume:
-        """A pod writes a file and terminates."""
+        """Mounts the volume, writes `text` to a file, and unmounts the volume, as a short-lived pod would."""
         self.client.mount(volume).write_text(text)
         self.client.unmount(volume)
         return volume
 
     def run_pod(self, volume: Volume, text: str) -> Volume:
-        """A pod writes and syncs a file, and keeps running."""
+        """Mounts the volume, writes and syncs `text`, and leaves the volume mounted, as a running pod would."""
         file = self.client.mount(volume)
         file.write_text(text)
         linux.sync(file)
         return volume
 
     def refusal(self, volume: Volume) -> str:
-        """Why a pod does not start. Is empty if the pod starts."""
+        """Tries to mount the volume, and returns the driver's error message, or an empty string on success."""
         try:
             self.client.mount(volume)
         except CallError as error:
@@ -62,7 +62,7 @@ class Node(Host):
         assert soon(lambda: self.states() == dict.fromkeys(self.pools, "ready")), self.states()
 
     def assert_is_unavailable(self, volume: Volume) -> None:
-        """No pod gets the volume, and the volume does not count as deleted."""
+        """Asserts that both mounting and deleting the volume fail with UNAVAILABLE."""
         assert [code(self.client.mount, volume), code(self.client.delete, volume)] == ["UNAVAILABLE"] * 2
 
     def gauge(self, name: str, pool: str) -> int:
@@ -71,7 +71,7 @@ class Node(Host):
 
 
 def overwrite(path: Path, size: int) -> None:
-    """Writes and syncs the start of a file or device."""
+    """Writes `size` bytes of random data, in whole MiB, to the start of a file or device, and syncs them."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT), "wb") as file:
         file.writelines([os.urandom(16) * (MIB // 16)] * (size // MIB))
         file.flush()
@@ -79,7 +79,7 @@ def overwrite(path: Path, size: int) -> None:
 
 
 def together(call: Callable[[Any], object], arguments: list[Any]) -> list[str]:
-    """Makes all calls at the same moment, retries those that are ABORTED, and returns their gRPC codes."""
+    """Runs `call` concurrently for each argument, retries after ABORTED, and returns the gRPC codes."""
     barrier = Barrier(len(arguments))
 
     def one(argument: object) -> str:

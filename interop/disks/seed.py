@@ -24,14 +24,14 @@ ROUNDS = 20
 TIME_LIMIT = 300
 
 
-def play(workload: Workload, random: Random) -> None:
+def run_rounds(workload: Workload, random: Random) -> None:
     checks = Checks(workload)
     faults = Faults(checks, random)
     operator, operator_share = Operator(faults, random), random.choice([0.05, 0.15, 0.3])
     fault_share, recovery_share = random.choice([0.3, 0.5, 0.8]), random.choice([0.1, 0.25, 0.5])
     change_share = random.choice([0.1, 0.2, 0.4])
     workload.host.start()
-    checks.recovered()
+    checks.check_recovery()
     if random.random() < 0.2:
         operator.clone_vm()
     for number in range(ROUNDS):
@@ -41,10 +41,10 @@ def play(workload: Workload, random: Random) -> None:
         if number > 1 and faults.during_calls and random.random() < fault_share:
             time.sleep(random.choice([0.01, 0.05, 0.3]) * random.random())
             random.choice(faults.during_calls)()
-        checks.supervise()
+        checks.restart_exited_driver()
         workload.collect(5)
-        checks.always()
-        if not faults.is_calm and random.random() < recovery_share:
+        checks.check_safety()
+        if not faults.is_fault_free and random.random() < recovery_share:
             faults.end_all()
             if random.random() < 0.1:
                 checks.capacity()
@@ -54,11 +54,11 @@ def play(workload: Workload, random: Random) -> None:
             random.choice(operator.actions)()
     faults.end_all()
     checks.capacity()
-    # After a power cut, only the disks can have the data.
+    # Cut the power before the final read, so that the data must come from the disks and not from the page cache.
     faults.cut_power()
     faults.end_all()
     checks.start_pods(workload.volumes())
-    checks.empty()
+    checks.delete_all_and_check()
 
 
 def give_up(*_: object) -> None:
@@ -66,10 +66,11 @@ def give_up(*_: object) -> None:
 
 
 def main(seed: int, ignored: Collection[str]) -> int:
-    """Prints the result in the first line, and after a failure the history and the end of the driver's log."""
+    """Runs one seed and prints its result. After a failure, it also prints the history and the driver's last logs."""
     linux.isolate()
     fs, history = FILE_SYSTEMS[seed % len(FILE_SYSTEMS)], History(ignored)
-    # Separate generators keep the faults of a seed the same when the results of its operations differ.
+    # The layout, workload and faults have separate random generators, so that extra draws in one do not
+    # shift the others.
     layout = Layout(RUN / f"seed-{seed}.log", Random(f"layout {seed}"), fs, has_fstab=seed % 2 == 0)
     host, workload = layout.host, Workload(layout, history, Random(f"workload {seed}"))
     result = "passed"
@@ -77,7 +78,7 @@ def main(seed: int, ignored: Collection[str]) -> int:
     signal.alarm(TIME_LIMIT)
     try:
         layout.build()
-        play(workload, Random(f"faults {seed}"))
+        run_rounds(workload, Random(f"faults {seed}"))
     except Violation as violation:
         result = f"{violation.invariant}: {violation}\nInvariant: {INVARIANTS[violation.invariant]}"
     except Exception as error:  # noqa: BLE001

@@ -1,4 +1,4 @@
-"""The commands that an operator runs in the driver's container: list, confirm-disk and forget-disk."""
+"""Tests the commands that an operator runs in the driver's container: list, confirm-disk and forget-disk."""
 
 import json
 
@@ -11,7 +11,7 @@ from disks.waiting import soon
 
 @pytest.fixture
 def disk(node):
-    """The disk of the pool `slow`, on a node whose driver runs."""
+    """Starts the driver with a pool named `slow` on a separate disk, and returns that disk."""
     node.pools["slow"] = "mnt/slow"
     disk = node.add_disk("mnt/slow")
     node.start()
@@ -25,7 +25,7 @@ def disk_id(disk):
 
 def test_list_names_a_missing_disk_above_empty_pool_directories(node):
     node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
-    # This start creates the directories under the mount point.
+    # Start the driver once without the disk, so that it creates empty pool directories under the mount point.
     node.start()
     node.stop()
     disk = node.add_disk("mnt/ssd")

@@ -1,4 +1,4 @@
-"""The driver notices a bad disk, leaves an idle disk alone, and keeps images private."""
+"""Tests that the driver detects failed disks, sends no I/O to idle disks, and hides images from other users."""
 
 import subprocess
 import time
@@ -22,7 +22,8 @@ def test_a_dead_disk_is_noticed(node, fs, has_pod):
     volume = node.create("slow", fs=None)
     if has_pod:
         node.client.mount(volume)
-    # Otherwise the file system would notice the failure when it writes its journal.
+    # Flush the journal with a freeze. Otherwise a later journal write would reveal the failure without the
+    # driver's check.
     linux.run("fsfreeze", "--freeze", disk.path)
     linux.thaw(disk.path)
     disk.die(silently=True)
@@ -34,7 +35,7 @@ def test_an_idle_disk_gets_no_requests(node):
     disk = node.add_disk("mnt/slow")
     node.start()
     node.write(node.create("slow"), "precious")
-    # The driver may still measure the disk once after the last change.
+    # Wait for the driver's next periodic measurement, which may access the disk once more after the last change.
     time.sleep(12)
     linux.sync(disk.path)
     before = disk.requests()

@@ -1,4 +1,4 @@
-"""The driver uses the right disk, refuses any other, and recovers when the right disk is back."""
+"""Tests that the driver recognizes each pool's disk, refuses a wrong disk, and recovers when the right disk returns."""
 
 import pytest
 
@@ -154,7 +154,8 @@ def test_an_unreadable_image_does_not_count_as_deleted(node):
     disk = node.add_disk("mnt/usb", "btrfs")
     node.start()
     volume = node.create("slow", source=node.run_pod(node.create("slow"), "data"), thin=True)
-    # The disk fails in the middle of a deletion. The kernel's cache still knows that the metadata file is gone.
+    # Simulate a disk failure in the middle of DeleteVolume. The kernel's cache still shows the metadata
+    # file as deleted.
     node.shell(f"cd mnt/usb/volumes; mv {volume.name}.img .{volume.name}.img.deleted; rm {volume.name}.json")
     disk.die()
     node.shell("sync --file-system mnt/usb || true")
@@ -263,7 +264,7 @@ def test_a_kill_between_two_writes_leaves_no_fault(node, calls, number):
             node.client.create(volume)
             node.client.delete(node.create(volume.pool, size=volume.size, fs=None))
 
-    # strace counts the calls of each thread.
+    # Kill the driver at the nth matching system call. strace counts the calls separately for each thread.
     inject = f"--inject=/^{calls}:signal=KILL:when={number}"
     is_killed = not node.try_start(["strace", "-f", "-o", "/dev/null", f"--trace=/^{calls}", inject])
     is_killed = is_killed or code(work) != "OK"

@@ -1,4 +1,4 @@
-"""Changes that are only in the journal of an ext4 survive the next mount."""
+"""Tests that changes which exist only in a volume's ext4 journal survive the next mount."""
 
 import os
 
@@ -23,14 +23,15 @@ def disk(node, request):
 def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
     size = MIB // 2
     volume = node.write(node.create(thin=True), "\0" * size)
-    # As after a power cut, only the journal has the new blocks. Their places in the image are holes.
+    # Simulate a power cut after which the new data is only in the journal. The data's target blocks are holes in the
+    # image, so replaying the journal needs free disk space.
     image, synced = disk.path / f"volumes/{volume.name}.img", tmp_path / "synced"
     synced.write_text("x" * size)
     blocks = ",".join(linux.run("debugfs", "-R", "blocks data", image).split())
     (tmp_path / "script").write_text(f"journal_open\njournal_write -b {blocks} {synced}\njournal_close\n")
     linux.run("debugfs", "-w", "-f", tmp_path / "script", image)
     linux.run("fallocate", "--dig-holes", image)
-    # The driver would first wait for more writes.
+    # Set an old modification time, because the driver waits before it mounts an image that was just modified.
     os.utime(image, (0, 0))
     linux.sync(disk.path)
     disk.occupy("foreign", 0)
@@ -44,7 +45,7 @@ def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
 def test_a_check_on_a_full_disk_does_not_damage_a_volume_without_lost_and_found(node, disk):
     volume = node.write(node.create(thin=True), "text")
     image = disk.path / f"volumes/{volume.name}.img"
-    # The kernel sets this state after a failed write, and the next mount then checks the whole filesystem.
+    # Mark the file system as having errors, as the kernel does after a failed write. The next mount runs a full check.
     linux.run("debugfs", "-w", "-R", "set_super_value state 3", image)
     linux.run("fallocate", "--dig-holes", image)
     os.utime(image, (0, 0))
@@ -88,7 +89,8 @@ def test_a_journal_is_not_replayed_against_multi_mount_protection(node, disk):
     image = disk.path / f"volumes/{volume.name}.img"
     linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ommp,^metadata_csum", image)
     features, mmp_block, needs_recovery, fsck_is_running = 1024 + 0x60, 1024 + 0x168, 4, 0xE24D4D50
-    # As if another host had just started to check it. The tools would wait for the protection themselves.
+    # Make the image look as if another host were running fsck on it. Write the bytes directly, because the ext4 tools
+    # would wait for the multi-mount protection.
     with image.open("r+b") as file:
         head = file.read(4096)
         os.pwrite(file.fileno(), bytes([head[features] | needs_recovery]), features)

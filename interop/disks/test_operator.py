@@ -1,4 +1,4 @@
-"""A person works on the node: restores, moves and copies files, resets the kubelet, and clones or rolls back the VM."""
+"""Tests manual work on a node: restoring, moving and copying files, kubelet resets, and VM clones and rollbacks."""
 
 import fcntl
 import os
@@ -208,7 +208,7 @@ def test_scattered_pages_can_be_rewritten_after_a_snapshot(node):
     node.take_snapshot(volume)
     node.create(size=node.client.capacity(), fs=None)
     write_pages(device, pages, 8192)
-    # The pool is now fuller than the reservation allows.
+    # The pool now has less free space than the driver wants to reserve. The volume must still mount and accept writes.
     node.client.unmount(volume)
     node.restart()
     assert node.client.capacity() == 0
@@ -270,9 +270,9 @@ def test_a_second_pass_completes_a_copy_that_was_made_under_a_pod(node):
 def test_the_disk_of_a_cloned_vm_can_be_added(node):
     node.pools["rescue"] = "mnt/rescue"
     disk, other = start_on_disk(node), node.add_disk()
-    template = {it: it.blocks() for it in (node.root_disk, disk)}
+    template = {node_disk: node_disk.save_blocks() for node_disk in (node.root_disk, disk)}
     theirs = node.write(node.write(node.create(), "first"), "theirs")
-    node.roll_back({other: disk.blocks(), **template})
+    node.roll_back({other: disk.save_blocks(), **template})
     disk.mount(SSD)
     node.start()
     ours = node.write(node.create(), "ours")
@@ -288,7 +288,7 @@ def test_only_a_rollback_of_the_data_disk_alone_needs_a_confirmation(node, disks
     disk = start_on_disk(node)
     volume = node.run_pod(node.create(), "monday")
     chosen = {"both": [node.root_disk, disk], "system": [node.root_disk], "data": [disk]}[disks]
-    saved = {it: it.blocks() for it in chosen}
+    saved = {node_disk: node_disk.save_blocks() for node_disk in chosen}
     node.write(volume, "tuesday")
     node.roll_back(saved)
     disk.mount(SSD)
@@ -323,7 +323,7 @@ def test_the_larger_clone_of_an_empty_thin_volume_stays_writable(node):
     node.start()
     clone = node.create(size=32 << 20, source=node.create(size=24 << 20, thin=True))
     root = node.client.mount(clone).parent
-    # Without this flag, the kernel turns the filesystem read-only a few seconds after the mount.
+    # Without the flag ITABLE_ZEROED, the kernel makes the file system read-only a few seconds after the mount.
     device = linux.run("findmnt", "--noheadings", "--output=SOURCE", root).strip()
     assert "ITABLE_ZEROED" in linux.run("dumpe2fs", device).partition("Group 0:")[2].splitlines()[0]
     (root / "file").write_text("text")

@@ -1,4 +1,4 @@
-"""No pod starts on an image that a backup tool is still restoring in place."""
+"""Tests that the driver does not mount an image file while a backup tool is still restoring it in place."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ from disks.waiting import soon
 
 @pytest.fixture
 def stopped(node):
-    """A volume with a large file and without a pod, its image, and the content of the file."""
+    """Returns an unmounted volume that contains a 40 MiB file, the path of its image, and the file's content."""
     node.pools["default"] = "mnt/disk"
     disk = node.add_disk("mnt/disk")
     node.start()
@@ -64,7 +64,7 @@ def test_a_pod_waits_for_a_paused_restore_even_after_a_restart_of_the_driver(nod
     linux.run("fallocate", f"--length={len(backup)}", image)
     write_piece(image, backup, 0)
     assert "has not finished restoring" in node.refusal(volume)
-    # This call writes the node's record of the disk.
+    # Create another volume, so that the driver saves its record of the disk before the restart.
     node.create(size=8 * MIB, fs=None)
     node.stop()
     node.start()

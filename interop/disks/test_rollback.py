@@ -1,4 +1,4 @@
-"""A release can use the pools that this version has written, and this version can then use them again.
+"""Tests that volumes and snapshots survive a rollback to an earlier release, and the upgrade back to this version.
 
 The test is skipped until `interop/disks/run --release d5bd879` has built the releases.
 """
@@ -10,14 +10,16 @@ from disks.container import Version
 RELEASES = {commit: Version.released(commit) for commit in ("d5bd879", "e495c4f", "fb71e54")}
 
 
-@pytest.mark.skipif(not all(it.binary.exists() for it in RELEASES.values()), reason="needs the binaries of `--release`")
+@pytest.mark.skipif(
+    not all(version.binary.exists() for version in RELEASES.values()), reason="needs the binaries of `--release`"
+)
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("fs", ["ext4", "xfs"])
 def test_rollback_and_upgrade_keep_all_volumes(node, fs, release):
     node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
     for at in node.pools.values():
         node.add_disk(at, fs)
-    volumes, snapshots, doomed, running = {}, {}, [], []
+    volumes, snapshots, to_delete, running = {}, {}, [], []
     for turn, version in enumerate([node.version, RELEASES[release], node.version]):
         node.stop()
         node.version = version
@@ -26,18 +28,18 @@ def test_rollback_and_upgrade_keep_all_volumes(node, fs, release):
         for volume in running:
             node.client.data_path(volume).write_text(volumes[volume])
             node.client.unmount(volume)
-        for volume in doomed:
+        for volume in to_delete:
             node.client.delete(volume)
         assert node.client.volume_ids() == {volume.id for volume in volumes}
         assert node.client.snapshot_ids() == {snapshot.id for snapshot in snapshots}
         volumes |= {node.create(source=snapshot): text for snapshot, text in snapshots.items()}
         assert {volume: node.read(volume) for volume in volumes} == volumes
 
-        doomed, running = [node.create(pool) for pool in node.pools], []
+        to_delete, running = [node.create(pool) for pool in node.pools], []
         for pool in node.pools:
             volume = node.write(node.create(pool), f"{pool} {turn}")
             snapshots[node.take_snapshot(volume)] = f"{pool} {turn}"
-            # This pod runs during the change of version, and writes afterwards.
+            # Keep this volume mounted while the driver's version changes. The next iteration writes to the volume.
             node.client.mount(volume)
             volumes[volume] = f"{pool} {turn}, later"
             running.append(volume)

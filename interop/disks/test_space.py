@@ -1,4 +1,4 @@
-"""Thick volumes keep their space, keepFree holds, and GetCapacity reports what is left."""
+"""Tests that thick volumes keep their reserved space, that `keepFree` is respected, and that GetCapacity is right."""
 
 import os
 import random
@@ -45,7 +45,7 @@ def test_new_volumes_leave_the_space_that_a_snapshot_makes_necessary(node, fs, r
     node.take_snapshot(volume)
     linux.sync(disk.path)
     if rival == "many at once":
-        # The driver first tries the mount options, which delays each allocation.
+        # Mount options make a race more likely, because the driver tests them before it allocates each volume.
         claims = [node.volume("a", size=16 * MIB, mount_options=("noatime",)) for _ in range(8)]
         assert set(together(node.client.create, claims)) == {"OK", "RESOURCE_EXHAUSTED"}
     else:
@@ -88,7 +88,7 @@ def test_a_full_copy_on_xfs_takes_no_more_space_than_its_data(node):
     volume = node.create(size=128 * MIB, fs=None)
     overwrite(node.client.mount(volume), 33 * MIB)
     node.client.unmount(volume)
-    # The reservation for a reflink does not fit in the remaining space.
+    # Leave too little space for the reservation that a reflink needs, so that the snapshot must be a full copy.
     node.create(size=node.client.capacity() - 100 * MIB, fs=None)
     node.take_snapshot(volume)
     [snapshot] = (disk.path / "snapshots").glob("*.img")
@@ -195,7 +195,7 @@ def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in
     node.client.unmount(volume)
     spare = disk.path / "spare-space"
     refusal = node.refusal(volume)
-    # Whether the journal needs new blocks depends on the moment at which the disk became full.
+    # The mount may succeed. Whether the journal replay needs new blocks depends on when the disk became full.
     assert not refusal or "/mnt/disk/spare-space` on the node" in refusal
     spare.unlink()
     node.client.unmount(volume)
@@ -337,7 +337,10 @@ def test_a_thin_volume_above_the_reported_limit_is_refused(node, fs):
 
 
 def system_calls(node, action):
-    """The least of several counts leaves out the driver's periodic work."""
+    """Returns how many system calls the driver makes during `action`.
+
+    It takes the minimum of three runs, to exclude the driver's periodic background work.
+    """
     pid, file, counts = node.process.pid, node.log.with_name("calls"), []
     for _ in range(3):
         with subprocess.Popen(["strace", "-f", "-q", "-c", "-U", "calls", "-o", file, "-p", str(pid)]) as tracer:

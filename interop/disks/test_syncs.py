@@ -1,4 +1,4 @@
-"""The driver reports an expansion as done only if the new size is on the disk."""
+"""Tests that the driver reports an expansion as successful only after the new size is synced to the disk."""
 
 import os
 import signal
@@ -34,7 +34,7 @@ def skipped_fsync(node, image, signal_name):
             assert soon(lambda: not any(file.exists() and "TracerPid:\t0" in file.read_text() for file in statuses))
             yield log
         finally:
-            # After SIGTERM, strace can wait forever to detach from a driver that is exiting.
+            # Use SIGKILL, because after SIGTERM strace can wait forever to detach from a driver that is exiting.
             tracer.kill()
 
 

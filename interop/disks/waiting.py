@@ -1,14 +1,15 @@
-"""Waits for conditions, at a pace that leaves the processor to the other tests."""
+"""Polls for conditions with a backoff, to leave CPU time for the tests that run in parallel."""
 
 import time
 from collections.abc import Callable
 
-# Seconds. The driver measures its disks every 10 s, and tests share the processor.
-PATIENCE = 30
+# The default timeout in seconds. It allows for a busy CPU, and for the driver's 10 s interval between disk
+# measurements.
+DEFAULT_TIMEOUT = 30
 
 
-def soon(condition: Callable[[], object], seconds: float = PATIENCE) -> bool:
-    """Whether the condition becomes true in time."""
+def soon(condition: Callable[[], object], seconds: float = DEFAULT_TIMEOUT) -> bool:
+    """Polls `condition`, and returns whether it becomes true within `seconds`."""
     deadline, pause = time.monotonic() + seconds, 0.01
     while not condition():
         if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""The users of a seed: concurrent operations on volumes, which are retried as Kubernetes retries them.
+"""Generates random concurrent operations on volumes, and retries them as Kubernetes does.
 
 Mounted ext4 volumes are expanded only if root has CAP_SYS_RESOURCE.
 """
@@ -23,7 +23,7 @@ MAX_IMAGES = 24
 
 @dataclass
 class Task:
-    """An operation that is retried, in later rounds too, until it has a final result."""
+    """An operation on a volume or snapshot, which is retried until it succeeds or fails with a final error."""
 
     name: str
     attempt: Callable[[], object]
@@ -37,12 +37,13 @@ class Workload:
         self.host, self.client = layout.host, layout.host.client
         self.images: list[Image] = []
         self.deleted: set[str] = set()
-        # The images whose files the operator is working on. Nobody deletes them, and lists may omit them.
-        self.handled: set[Image] = set()
+        # The images whose files the simulated operator is moving or restoring. The workload does not delete these
+        # images, and ListVolumes and ListSnapshots may omit them.
+        self.under_maintenance: set[Image] = set()
         self.tasks: dict[Image, Task] = {}
         self.threads = futures.ThreadPoolExecutor(2 * MAX_IMAGES)
         self.versions = itertools.count(1)
-        # The mix of this seed
+        # Each seed chooses its own probabilities for the kinds of volumes and operations.
         self.thin_share = random.choice([0, 0, 0.2, 0.6])
         self.raw_share = random.choice([0.2, 0.5, 0.9])
         self.copy_share = random.choice([0.2, 0.6, 0.9])
@@ -51,14 +52,16 @@ class Workload:
         self.delete_weight = random.choice([1, 2, 4])
         self.scatter_share = random.choice([0, 0.5, 1])
 
-    # Rounds
+    # Methods that choose, start and wait for a batch of concurrent operations
 
     def choose(self) -> None:
-        """Adds operations that Kubernetes could send at the same time."""
+        """Queues random operations that Kubernetes could send concurrently. `launch` starts them."""
         pick = self.random
         sources = [image for image in self.existing() if self._task_name(image) != "expand"]
         sources = pick.sample(sources, min(len(sources), pick.randint(1, 2)))
-        pools = [pool for place in self.layout.places if not place.has_blank_disk for pool in place.pools]
+        pools = [
+            pool for pool_mount in self.layout.pool_mounts if not pool_mount.has_blank_disk for pool in pool_mount.pools
+        ]
         count = min(pick.choice(self.bursts) if self.images else 2, MAX_IMAGES - len(self.images))
         for _ in range(count if pools else 0):
             source = pick.choice(sources) if sources and pick.random() < self.copy_share else None
@@ -76,7 +79,10 @@ class Workload:
             task.future = task.future or self.threads.submit(self._retry, image, task)
 
     def collect(self, seconds: float) -> bool:
-        """Waits for the running attempts, and returns whether all have ended. Writes to a frozen volume do not."""
+        """Waits up to `seconds` for the running operations, and returns whether all have returned.
+
+        A write to a frozen volume blocks until the volume is thawed.
+        """
         _, running = futures.wait([task.future for task in self.tasks.values() if task.future], seconds)
         for image, task in list(self.tasks.items()):
             if task.future and task.future not in running:
@@ -87,7 +93,7 @@ class Workload:
         return not running
 
     def lose_pods(self) -> None:
-        """The node has rebooted."""
+        """Records that a reboot has terminated all pods, and drops their pending writes and expansions."""
         for image in self.images:
             image.has_pod = image.is_broken = False
             if self._task_name(image) in ("write", "expand"):
@@ -103,11 +109,11 @@ class Workload:
         tasks = {image.name: self.tasks[image] for image in images if image in self.tasks}
         return "; ".join(f"{task.name} {name}: {task.last_error or 'no answer'}" for name, task in tasks.items())
 
-    # Operations. Each changes the model only after the driver has returned OK.
+    # Methods that queue one operation. An operation counts as done only after the driver has returned OK.
 
     def create(self, volume: Volume, source: Image | None = None) -> Image:
-        place = self.layout.place_of(volume.pool)
-        image = Image(volume, volume, place.storage, place.pools[volume.pool], largest_size=volume.size)
+        pool_mount = self.layout.mount_of(volume.pool)
+        image = Image(volume, volume, pool_mount.storage, pool_mount.pools[volume.pool], largest_size=volume.size)
         kind = f"{volume.size // MIB} MiB, {volume.fs or 'raw'}, {'thin' if volume.thin else 'thick'}"
         self._add(image, source, f"{kind}, in {volume.pool}", lambda: self.client.create(volume))
         return image
@@ -128,11 +134,11 @@ class Workload:
         self.tasks[image] = Task("delete", attempt)
 
     def mount(self, image: Image) -> None:
-        """Starts a pod, which reads its data."""
+        """Queues the start of a pod, which mounts the volume and checks the volume's data and size."""
 
         def attempt() -> None:
             image.is_staged = True
-            self._note_needs(image)
+            self._record_block_needs(image)
             path = self.client.mount(image.volume)
             try:
                 if difference := image.content.difference(path):
@@ -160,7 +166,7 @@ class Workload:
         is_scattered = self.random.random() < self.scatter_share
 
         def attempt() -> None:
-            self._note_needs(image)
+            self._record_block_needs(image)
             try:
                 chunks = range(max(1, int(_writable_mib(image.volume, self._size(image)) * share)))
                 parts = list(itertools.product(chunks, [True] if is_scattered else [True, False]))
@@ -195,7 +201,7 @@ class Workload:
             try:
                 self.client.expand(image.volume, size)
             except CallError as error:
-                # The kubelet tries again only for the next pod.
+                # Do not retry after FAILED_PRECONDITION, because the kubelet retries only when the next pod starts.
                 if error.code != "FAILED_PRECONDITION":
                     raise
                 self.history.add(f"expand {image.name} is refused: {error}")
@@ -219,8 +225,9 @@ class Workload:
         return volume
 
     def _operations(self, image: Image) -> list[Callable[[Image], None] | None]:
-        # A finalizer protects the source of a copy.
-        deletes = [] if image.copies or image in self.handled else [self.delete] * self.delete_weight
+        # Do not delete the source of an unfinished clone, restore or snapshot. In Kubernetes, a finalizer
+        # prevents that.
+        deletes = [] if image.copies or image in self.under_maintenance else [self.delete] * self.delete_weight
         if isinstance(image.object, Snapshot):
             return [None] * 6 + deletes
         if image.is_broken:
@@ -233,7 +240,7 @@ class Workload:
     def _add(self, image: Image, source: Image | None, description: str, call: Callable[[], object]) -> None:
         self.history.add(f"new {image.name}: {description}" + (f", from {source.name}" if source else ""))
         if source:
-            # Until the copy exists, it may get any version that the source has.
+            # The copy may contain any data that the source has between now and the end of the create call.
             source.copies.append(image)
             image.family = source.family
             image.content.versions = dict(source.content.versions)
@@ -245,7 +252,8 @@ class Workload:
                 image.exists = True
                 image.count_change()
             except CallError as error:
-                # After these final errors, the PVC moves to another node or its user gives up.
+                # Do not retry after these two final errors. In a cluster, the PVC would be rescheduled or its user
+                # would give up.
                 is_raw_in_use = error.code == "FAILED_PRECONDITION" and "raw block volume in use" in str(error)
                 if error.code != "RESOURCE_EXHAUSTED" and not is_raw_in_use:
                     raise
@@ -257,7 +265,10 @@ class Workload:
         self.tasks[image] = Task("create", attempt)
 
     def _retry(self, image: Image, task: Task) -> bool:
-        """Returns whether the task has a final result."""
+        """Attempts a task up to three times.
+
+        Returns true if the task is finished, and false if it needs more retries.
+        """
         for pause in (0, 0.05, 0.15):
             time.sleep(pause)
             try:
@@ -277,22 +288,25 @@ class Workload:
     def _task_name(self, image: Image) -> str | None:
         return task.name if (task := self.tasks.get(image)) else None
 
-    def _note_needs(self, image: Image) -> None:
-        """Notes that a volume is about to be written."""
+    def _record_block_needs(self, image: Image) -> None:
+        """Records whether writes to this volume need new disk blocks, in which case they may fail on a full disk."""
         if image.volume.thin:
             self.layout.overcommitted.add(image.storage.disk)
-        # A dead disk has no extents.
+        # Reading the image's extents can fail, for example on a failed disk.
         with suppress(OSError):
             extents = linux.extents(image.file())
             image.needs_blocks |= bool(extents.shared or (extents.holes and image.storage.is_copy))
 
     def _may_fail(self, image: Image) -> bool:
-        """Whether the documented limits allow an I/O error in a volume."""
+        """Returns whether an I/O error in this volume is acceptable.
+
+        It is acceptable if the disk has failed, or if the volume needs new blocks on an overcommitted disk.
+        """
         disk = image.storage.disk
         return disk.is_dead or (disk in self.layout.overcommitted and (image.volume.thin or image.needs_blocks))
 
     def _size(self, image: Image) -> int:
-        """The size of the device or the file system that the pod sees."""
+        """Returns the size in bytes of the device or file system that the pod sees."""
         target = self.client.target_path(image.volume)
         if image.volume.fs:
             status = os.statvfs(target)
@@ -302,7 +316,7 @@ class Workload:
 
     def _check_size(self, image: Image) -> None:
         volume, size = image.volume, self._size(image)
-        # The journal and the inodes of ext4 take the rest.
+        # A file system may be smaller than its volume, because ext4's journal and inodes take space.
         least = volume.size * 0.9 - 5 * MIB if volume.fs else volume.size
         if size < least and not self._may_fail(image):
             self.history.violate("size", f"{image.name}: expected {volume.size // MIB} MiB, got {size // MIB} MiB")

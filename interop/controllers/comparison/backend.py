@@ -1,4 +1,8 @@
-"""The driver of one side. Its responses depend only on the traits and the requests, so both sides get the same."""
+"""The simulated CSI driver and storage system of the comparison.
+
+Responses depend only on the driver's `Traits` and on the requests, so our controllers and the upstream
+sidecars get the same responses.
+"""
 
 import zlib
 from collections import Counter
@@ -10,22 +14,25 @@ from google.protobuf import message_factory
 from controllers.api import Json
 from controllers.comparison.deployment import GIB, Traits
 from controllers.driver import Driver
-from controllers.storage import Call, Disk, Refusal, Snapshot, Storage
+from controllers.storage import Call, Disk, DriverError, Snapshot, Storage
 
 CREATION_TIME = {"seconds": 10**9, "nanos": 123456789}
 
 
 class Backend(Storage):
-    """A storage system with group snapshots, whose IDs contain the names that the sidecars have chosen."""
+    """A simulated storage system that also supports group snapshots.
+
+    Each new ID contains the name from the CSI request, so that the IDs of two runs can be compared.
+    """
 
     def __init__(self, traits: Traits) -> None:
         super().__init__()
         self.traits = traits
-        # The IDs of the members of each group
+        # Maps the ID of each group snapshot to the IDs of its member snapshots.
         self.groups: dict[str, list[str]] = {}
-        # The free bytes for each value of the StorageClass parameter `pool`, where the test has set them
+        # Overrides the free bytes that GetCapacity returns. The key is the StorageClass parameter `pool`.
         self.pool_capacities: dict[str, int] = {}
-        self._looks: Counter[str] = Counter()
+        self._readiness_checks: Counter[str] = Counter()
 
     def import_volume(self, id: str, size: int) -> None:
         with self.lock:
@@ -42,9 +49,12 @@ class Backend(Storage):
                 self.import_snapshot(member)
 
     def contents(self) -> Json:
-        """What exists. It shows a missing call that is identical to an earlier one, such as a second attach."""
+        """Returns the current disks, with their sizes, attributes and attachments, and the current snapshots.
+
+        The comparison counts identical requests once, so only this state reveals a missing second attach.
+        """
         with self.lock:
-            disks = {id: [it.size, dict(it.attributes), sorted(it.nodes)] for id, it in self.disks.items()}
+            disks = {id: [disk.size, dict(disk.attributes), sorted(disk.nodes)] for id, disk in self.disks.items()}
             return {"disks": disks, "snapshots": dict.fromkeys([*self.snapshots, *self.groups], True)}
 
     def apply(self, call: Call, host: str = "", topology: Json | None = None) -> Json:
@@ -67,10 +77,12 @@ class Backend(Storage):
                     size = self._round_up(request["volume_id"])
                     return {"capacity_bytes": size, "node_expansion_required": traits.expands_on_node}
                 case "ListVolumes":
-                    # Always two pages, so that the requests do not depend on the moment
+                    # Always return two pages, so that the sidecar's requests do not depend on the number of volumes.
                     is_first = "starting_token" not in request
                     entries = [
-                        it for it in response["entries"] if is_first == ("imported" in it["volume"]["volume_id"])
+                        entry
+                        for entry in response["entries"]
+                        if is_first == ("imported" in entry["volume"]["volume_id"])
                     ]
                     return {"entries": entries, "next_token": "second-page" if is_first else ""}
                 case "GetCapacity":
@@ -101,14 +113,15 @@ class Backend(Storage):
             self.snapshots.update((member.id, member) for member in members)
             self.groups[id] = [member.id for member in members]
         if id not in self.groups:
-            raise Refusal("NOT_FOUND", f"no group {id}")
+            raise DriverError("NOT_FOUND", f"no group {id}")
         group = {"group_snapshot_id": id, "ready_to_use": self._is_ready(id), "creation_time": CREATION_TIME}
-        # Members are ready at once. Otherwise they never become ready upstream, and block the deletion of their PVCs.
+        # Report member snapshots as ready immediately. With the upstream sidecars, an unready member never becomes
+        # ready, and blocks the deletion of its PVC.
         return {"group_snapshot": group | {"snapshots": [self._describe(member) for member in self.groups[id]]}}
 
     def _describe(self, id: str) -> Json:
         if not (snapshot := self.snapshots.get(id)):
-            raise Refusal("NOT_FOUND", f"no snapshot {id}")
+            raise DriverError("NOT_FOUND", f"no snapshot {id}")
         return {
             "snapshot_id": id,
             "source_volume_id": snapshot.disk,
@@ -119,8 +132,8 @@ class Backend(Storage):
         }
 
     def _is_ready(self, id: str) -> bool:
-        self._looks[id] += 1
-        return self.traits.snapshots_at_once or self._looks[id] > 1
+        self._readiness_checks[id] += 1
+        return self.traits.snapshots_at_once or self._readiness_checks[id] > 1
 
     def _round_up(self, id: str) -> int:
         disk = self.disks[id]
@@ -138,15 +151,15 @@ class DriverWithTraits(Driver):
         services += ["VOLUME_ACCESSIBILITY_CONSTRAINTS"] if traits.has_topology else []
         services += ["GROUP_CONTROLLER_SERVICE"] if traits.has_groups else []
         super().__init__(name, backend, socket, capabilities=traits.capabilities, services=services)
-        # By method: requests with fields that our csi.proto lacks, which the recorded call cannot show
-        self.unreadable: list[tuple[str, Json]] = []
+        # The method and raw bytes of each request that has fields which our csi.proto does not define
+        self.requests_with_unknown_fields: list[tuple[str, Json]] = []
 
     def _call(self, method: Any, message: bytes, context: Any) -> bytes:
         request = message_factory.GetMessageClass(method.input_type).FromString(message)
         size = request.ByteSize()
         request.DiscardUnknownFields()
         if request.ByteSize() < size:
-            self.unreadable.append((method.name, {"with_unknown_fields": message.hex()}))
+            self.requests_with_unknown_fields.append((method.name, {"with_unknown_fields": message.hex()}))
         return super()._call(method, message, context)
 
     def _describe(self, method: str) -> Json | None:

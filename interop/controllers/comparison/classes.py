@@ -1,4 +1,4 @@
-"""Generates StorageClasses and snapshot classes, and says which Secrets their parameters name."""
+"""Generates random StorageClasses and snapshot classes, and finds the Secrets that their parameters refer to."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -8,9 +8,9 @@ from typing import Any
 from controllers.comparison.deployment import RACK, REGION, ZONE, Traits
 
 RESERVED = "csi.storage.k8s.io/"
-# An annotation that each PVC has, for the templates
+# The PVC annotation that Secret name templates refer to, as `${pvc.annotations['example.com/team']}`
 TEAM = "example.com/team"
-# The keys of a StorageClass that name a Secret, each with its deprecated form
+# Maps each StorageClass parameter prefix that refers to a Secret to its deprecated spelling, if it has one.
 SECRET_KEYS = {
     "secret": None,
     "provisioner-secret": "csiProvisionerSecret",
@@ -25,8 +25,8 @@ PARAMETERS = {"type": "ssd", "iops": "3000", "example.com/tags": "a=1, b=二", "
 MOUNT_OPTIONS = ["noatime", "discard", "uid=1000", 'context="system_u:object_r:container_file_t:s0:c1,c2"']
 
 
-def storage_class(random: Random, traits: Traits, vault: str, nodes: list[dict[str, str]]) -> dict[str, Any]:
-    """The fields of a StorageClass. `vault` is a namespace for Secrets, and `nodes` are topology segments."""
+def storage_class(random: Random, traits: Traits, secret_namespace: str, nodes: list[dict[str, str]]) -> dict[str, Any]:
+    """Returns the fields of a random StorageClass. `nodes` has the topology labels of each node."""
     waits = random.random() < 0.5
     parameters = plain_parameters(random)
     if key := random.choice([None, f"{RESERVED}fstype", f"{RESERVED}fstype", "fstype", "fsType"]):
@@ -36,14 +36,15 @@ def storage_class(random: Random, traits: Traits, vault: str, nodes: list[dict[s
         if random.random() >= (share / 2 if purpose == "secret" else share):
             continue
         suffixes = ["", "-${pvc.name}", "-${pvc.namespace}.${pvc.name}", f"-${{pvc.annotations['{TEAM}']}}"]
-        # With immediate binding, CreateVolume comes before anyone knows the name of the PV.
+        # The test must create the Secret before CreateVolume. With immediate binding, the test learns the PV's name too
+        # late for that, so the provisioner's Secret cannot use `${pv.name}`.
         if waits or purpose not in ("secret", "provisioner-secret"):
             suffixes.append("-${pv.name}")
         keys = [f"{RESERVED}{purpose}-name", f"{RESERVED}{purpose}-namespace"]
         if deprecated and random.random() < 0.3:
             keys = [f"{deprecated}Name", f"{deprecated}Namespace"]
         parameters[keys[0]] = purpose + random.choice(suffixes)
-        parameters[keys[1]] = random.choice([vault, "${pvc.namespace}"])
+        parameters[keys[1]] = random.choice([secret_namespace, "${pvc.namespace}"])
     fields: dict[str, Any] = {
         "parameters": parameters,
         "mountOptions": random.sample(MOUNT_OPTIONS, random.choice([0, 0, 1, 3])),
@@ -53,14 +54,17 @@ def storage_class(random: Random, traits: Traits, vault: str, nodes: list[dict[s
     }
     if traits.has_topology and random.random() < 0.5:
         terms = [topology_term(random, node) for node in random.sample(nodes, 2)]
-        # The API server rejects a term that repeats another.
-        first, second = ({it["key"]: set(it["values"]) for it in term["matchLabelExpressions"]} for term in terms)
+        # The API server rejects duplicate terms in `allowedTopologies`.
+        first, second = (
+            {expression["key"]: set(expression["values"]) for expression in term["matchLabelExpressions"]}
+            for term in terms
+        )
         fields["allowedTopologies"] = terms[:1] if first == second else terms
     return fields
 
 
 def topology_term(random: Random, node: dict[str, str]) -> dict[str, Any]:
-    """A term that allows this node, and maybe other places."""
+    """Returns a random term for `allowedTopologies` that matches this node, and possibly other nodes."""
     others = {REGION: ["north", "south"], ZONE: ["a", "b", "c", "d"], RACK: ["r1", "r2", "r10"]}
     expressions: list[dict[str, Any]] = []
     for key in random.sample(sorted(node), random.randint(1, len(node))):
@@ -71,22 +75,25 @@ def topology_term(random: Random, node: dict[str, str]) -> dict[str, Any]:
 
 def allows(storage_class: Mapping[str, Any], node: dict[str, str]) -> bool:
     terms = [term["matchLabelExpressions"] for term in storage_class.get("allowedTopologies", [])]
-    return not terms or any(all(node.get(it["key"]) in it["values"] for it in term) for term in terms)
+    return not terms or any(
+        all(node.get(expression["key"]) in expression["values"] for expression in term) for term in terms
+    )
 
 
-def snapshot_class(random: Random, vault: str, is_group: bool) -> dict[str, Any]:
-    """The fields of a VolumeSnapshotClass or a VolumeGroupSnapshotClass."""
+def snapshot_class(random: Random, secret_namespace: str, is_group: bool) -> dict[str, Any]:
+    """Returns the fields of a random VolumeSnapshotClass or VolumeGroupSnapshotClass."""
     kind = "volumegroupsnapshot" if is_group else "volumesnapshot"
     creation, lookup = (
         ("group-snapshotter", "group-snapshotter-get") if is_group else ("snapshotter", "snapshotter-list")
     )
     parameters = plain_parameters(random)
-    # For the members of a group, the snapshot-controller cannot resolve the name of the group.
+    # Secret names do not use a VolumeGroupSnapshot's name as a template, because the snapshot-controller cannot resolve
+    # that template for the member snapshots.
     suffixes = {creation: "" if is_group else "-${volumesnapshot.name}", lookup: f"-${{{kind}content.name}}"}
     for purpose, suffix in suffixes.items():
         if random.random() < 0.6:
             parameters[f"{RESERVED}{purpose}-secret-name"] = purpose + random.choice(["", suffix])
-            parameters[f"{RESERVED}{purpose}-secret-namespace"] = vault
+            parameters[f"{RESERVED}{purpose}-secret-namespace"] = secret_namespace
     return {"parameters": parameters, "deletionPolicy": random.choice(["Delete", "Delete", "Retain"])}
 
 
@@ -95,7 +102,10 @@ def plain_parameters(random: Random, at_least: int = 0) -> dict[str, str]:
 
 
 def secrets_of(parameters: Mapping[str, str], values: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """The namespace and name of each Secret for a controller, unless its template needs a value that is missing."""
+    """Yields the namespace and name of each Secret that a class's parameters configure for controller calls.
+
+    `values` replaces placeholders such as `${pvc.name}`. A Secret with an unresolved placeholder is skipped.
+    """
     for key, name in parameters.items():
         if re.search("secret-?name$", key, re.IGNORECASE) and "node" not in key.lower():
             reference = f"{parameters[key + 'space']}/{name}"

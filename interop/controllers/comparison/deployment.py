@@ -1,4 +1,4 @@
-"""Chooses what a seed deploys: the capabilities and habits of the driver, and the flags of the sidecars."""
+"""Chooses the driver's capabilities and behaviour, and the sidecars' flags, for one seed."""
 
 from dataclasses import dataclass
 from random import Random
@@ -8,7 +8,7 @@ ZONE = "topology.example.com/zone"
 RACK = "topology.example.com/rack"
 REGION = "topology.example.com/region"
 
-# The share of the drivers that have each capability
+# The probability that a generated driver has each controller capability
 CAPABILITIES = {
     "CREATE_DELETE_VOLUME": 1.0,
     "PUBLISH_UNPUBLISH_VOLUME": 0.85,
@@ -29,21 +29,21 @@ CAPABILITIES = {
 
 @dataclass(frozen=True)
 class Traits:
-    """What the driver can do, and the choices that the CSI specification leaves to it."""
+    """The simulated driver's capabilities, and its behaviour where the CSI specification allows a choice."""
 
     capabilities: list[str]
     has_topology: bool
     has_groups: bool
-    # ONLINE, OFFLINE, or empty if the driver does not say
+    # The driver's volume expansion capability: ONLINE, OFFLINE, or empty if the driver reports neither
     expansion: str
     expands_on_node: bool
-    # Sizes are rounded up to a multiple of this number.
+    # The driver rounds volume sizes up to a multiple of this number of bytes.
     size_unit: int
     reports_volume_size: bool
     reports_snapshot_size: bool
     reports_maximum_size: bool
     returns_contexts: bool
-    # In how many topology segments a volume is accessible, at most
+    # The maximum number of topology segments that CreateVolume returns for a volume
     replicas: int
     # Whether a snapshot is ready in the first response, or only in the second
     snapshots_at_once: bool
@@ -51,7 +51,7 @@ class Traits:
     @classmethod
     def choose(cls, random: Random) -> "Traits":
         capabilities = [name for name, share in CAPABILITIES.items() if random.random() < share]
-        # The specification does not allow it alone.
+        # The CSI specification allows LIST_VOLUMES_PUBLISHED_NODES only together with PUBLISH_UNPUBLISH_VOLUME.
         if "PUBLISH_UNPUBLISH_VOLUME" not in capabilities:
             capabilities = [name for name in capabilities if name != "LIST_VOLUMES_PUBLISHED_NODES"]
         return cls(
@@ -81,7 +81,7 @@ class Traits:
 
 
 def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
-    """The flags of each sidecar that a chart would deploy for this driver."""
+    """Returns random flags for each sidecar that this driver needs. The keys are roles such as "provisioner"."""
 
     def some(*flags: str) -> list[str]:
         return [flag for flag in flags if random.random() < 0.4]
@@ -102,7 +102,7 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
     if traits.can("GET_CAPACITY") and random.random() < 0.8:
         provisioner += ["--enable-capacity", "--capacity-ownerref-level=-1", *some("--capacity-for-immediate-binding")]
         provisioner += ["--kube-api-capacity-qps=200", "--kube-api-capacity-burst=200"]
-        # A poll would hide a missing retry.
+        # Poll rarely, because a periodic GetCapacity would hide that the provisioner does not retry a failed call.
         provisioner.append("--capacity-poll-interval=1h")
     flags = {
         "provisioner": provisioner,
@@ -114,7 +114,7 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
         )
     if traits.can("CREATE_DELETE_SNAPSHOT"):
         flags["snapshotter"] = names("snapshot") + names("groupsnapshot") + some("--extra-create-metadata")
-        # While its cache is late, csi-snapshotter can forget a snapshot until the next resync.
+        # Resync often, because csi-snapshotter with a stale cache can ignore a snapshot until the next resync.
         flags["snapshotter"].append("--resync-period=5s")
         flags["snapshotter"].append(f"--feature-gates=CSIVolumeGroupSnapshot={str(traits.has_groups).lower()}")
     if random.random() < 0.5:

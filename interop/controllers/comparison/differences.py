@@ -1,4 +1,4 @@
-"""Finds the fields in which the records of the two sides differ."""
+"""Finds the fields in which CSI requests and objects differ between our controllers and the upstream sidecars."""
 
 import json
 from collections.abc import Iterator
@@ -10,34 +10,38 @@ from controllers.api import Json
 
 @dataclass
 class Record:
-    """What one side has done, with normalized names."""
+    """The CSI requests and objects of either our controllers or the upstream sidecars, with normalized names."""
 
     # The distinct requests of each CSI method
     calls: dict[str, list[Json]]
-    # By kind and name
+    # Maps the kind and name of each object to the object.
     objects: dict[tuple[str, str], Json]
 
 
 @dataclass(frozen=True)
 class Difference:
-    """One field. A value is None if that side lacks the field, and the path is empty if it lacks the whole."""
+    """One field of a CSI request or object that differs between our controllers and the upstream sidecars.
 
-    # A CSI method or a kind of object
+    `upstream` or `ours` is None if that side lacks the field. `path` is empty if a side lacks the entire
+    request or object.
+    """
+
+    # The name of the CSI method, or the kind of the object
     kind: str
     name: str
     path: tuple[str, ...]
     upstream: Any
     ours: Any
-    # The whole request or object, from upstream if that side has it
+    # The entire request or object that has the field. This is upstream's version, unless upstream has none.
     whole: Json = field(compare=False)
-    # The description of the incident to which the object belongs, if any
+    # The description of the incident (an injected failure) that involved the object, or an empty string
     incident: str = ""
 
     def __str__(self) -> str:
         place = " ".join(filter(None, [self.kind, self.name])) + (f": {'.'.join(self.path)}" if self.path else "")
         upstream, ours = (
-            "(none)" if it is None else json.dumps(it, ensure_ascii=False, sort_keys=True)
-            for it in (self.upstream, self.ours)
+            "(none)" if value is None else json.dumps(value, ensure_ascii=False, sort_keys=True)
+            for value in (self.upstream, self.ours)
         )
         place += f" ({self.incident})" if self.incident else ""
         return f"{place}\n    upstream: {upstream}\n    ours:     {ours}"
@@ -55,7 +59,10 @@ def compare(upstream: Record, ours: Record) -> Iterator[Difference]:
 
 
 def pair_up(upstream: list[Json], ours: list[Json]) -> Iterator[tuple[Json | None, Json | None]]:
-    """Gives each request that only one side has made the most similar request of the other side."""
+    """Pairs each request that only upstream sent with the most similar request that only our controllers sent.
+
+    A request that has no counterpart is paired with None.
+    """
     only_upstream = [request for request in upstream if request not in ours]
     only_ours = [request for request in ours if request not in upstream]
     for request in only_upstream:
@@ -67,12 +74,12 @@ def pair_up(upstream: list[Json], ours: list[Json]) -> Iterator[tuple[Json | Non
 
 
 def distance(first: Json, second: Json) -> int:
-    """Names and IDs are the strings at the top of a request, and count most."""
+    """Scores how much two requests differ. Top-level strings weigh most, because they are names and IDs."""
     return sum(100 if len(path) == 1 and isinstance(value, str) else 1 for path, value, _ in fields(first, second))
 
 
 def fields(upstream: Any, ours: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
-    """Yields the path and both values of each field that differs. The order within a list counts."""
+    """Yields the path and both values of each field that differs. Lists in a different order count as different."""
     if upstream == ours:
         return
     if path and {type(upstream), type(ours)} == {dict, type(None)} and (upstream or ours):

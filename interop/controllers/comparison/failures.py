@@ -1,15 +1,15 @@
-"""Makes chosen calls of a driver fail."""
+"""Injects gRPC errors into selected calls of the simulated driver."""
 
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from controllers.api import Json
-from controllers.storage import Call, Refusal
+from controllers.storage import Call, DriverError
 
-# After these codes, the caller knows that the storage has not carried out the call.
+# The gRPC codes after which the caller knows that the call had no effect
 FINAL_CODES = ["INTERNAL", "INTERNAL", "INVALID_ARGUMENT", "NOT_FOUND", "FAILED_PRECONDITION", "RESOURCE_EXHAUSTED"]
-# After these codes, the outcome of the call is unknown.
+# The gRPC codes after which the caller cannot know whether the call had an effect
 NON_FINAL_CODES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
 
 
@@ -28,7 +28,7 @@ class CallFailure:
 
 
 class FailureInjector:
-    """The `intercept` of a driver, which returns the errors in `failures`."""
+    """A hook for `Driver.intercept` that fails each CSI call which matches an entry of `failures`."""
 
     def __init__(self) -> None:
         self.failures: list[CallFailure] = []
@@ -40,5 +40,5 @@ class FailureInjector:
                 if failure.is_applied:
                     carry_out()
                 failure.count += 1
-                raise Refusal(failure.code, "the test has injected this error")
+                raise DriverError(failure.code, "the test has injected this error")
         return carry_out()

@@ -1,8 +1,8 @@
 """Generates incidents. In an incident, an operation fails for a while, and a user may change its objects meanwhile.
 
-The incidents of a round go through their phases together: `prepare`, `fail`, `interfere`, an optional restart of the
-controllers, and `recover`. If anything happens between two attempts, the failure lasts until `recover`. Both sides
-therefore see the same order of events, however often they retry.
+The incidents of a batch (a "round") go through their phases together: `prepare`, `fail`, `interfere`, an optional
+restart of the controllers, and `recover`. If there is a user's change or a restart, the failure lasts until `recover`.
+Our controllers and the upstream sidecars therefore see the same order of events, however often they retry.
 """
 
 import math
@@ -36,13 +36,13 @@ WEIGHTS: dict[type[Operation], float] = {
 
 
 class Incident:
-    """One operation on one side, with its cause of failure and the user's change."""
+    """An operation that the test makes fail for a while, and an optional change that a user makes meanwhile."""
 
     def __init__(self, operation: Operation, random: Random, traits: Traits, has_restart: bool) -> None:
         self.operation, self.name = operation, operation.name
         self._change = random.choice(operation.changes()) if random.random() < 0.7 else None
         kinds = [kind for kind in operation.dependencies if kind != ATTRIBUTES_CLASS or traits.can("MODIFY_VOLUME")]
-        # The kind of the object that is missing. If this is None, the driver returns errors instead.
+        # The kind of the object whose absence makes the operation fail. If None, the driver returns errors instead.
         self._missing_kind = random.choice(kinds) if kinds and random.random() < 0.25 else None
         code = random.choice(FINAL_CODES + NON_FINAL_CODES)
         is_applied = code in NON_FINAL_CODES and random.random() < 0.5
@@ -54,7 +54,7 @@ class Incident:
         self.description = f"{type(operation).__name__}, {change}, {cause}" + ", restart" * has_restart
 
     def prepare(self) -> Action:
-        # The preparation needs the Secret, so only this class can be missing from the start.
+        # A VolumeAttributesClass can be missing from the start. The setup needs the Secret, so `fail` deletes it later.
         if self._missing_kind == ATTRIBUTES_CLASS:
             self.operation.withheld.append(ATTRIBUTES_CLASS)
         for kind in ("Secret", "StorageClass", *self.operation.other_classes):
@@ -83,7 +83,7 @@ class Incident:
         return self._goal("finish", self.operation.is_done)
 
     def _has_failed_enough(self) -> bool:
-        # After INVALID_ARGUMENT, the upstream provisioner waits five minutes.
+        # Do not wait for a retry after INVALID_ARGUMENT, because external-provisioner delays it for five minutes.
         return self._failure.count >= (1 if self._failure.code == "INVALID_ARGUMENT" else self._min_failures)
 
     def _goal(self, verb: str, condition: Callable[[], object]) -> Goal:
@@ -97,12 +97,12 @@ class Incident:
 @dataclass
 class IncidentRound:
     incidents: list[Incident]
-    # The signal that restarts the controllers between two attempts
+    # The signal with which the test restarts the controllers while the operations fail, or None for no restart
     restart: Signals | None
 
 
 def incident_rounds(seed: int, traits: Traits, side: Side, publishes_capacity: bool) -> Iterator[IncidentRound]:
-    """Yields the rounds of one side. All choices depend only on the seed."""
+    """Yields batches of random incidents. The same seed gives our controllers and upstream the same batches."""
     random = Random(f"incidents {seed}")
     weights = {kind: weight for kind, weight in WEIGHTS.items() if traits.can(kind.capability)}
     if not traits.can("CREATE_DELETE_SNAPSHOT"):
@@ -113,7 +113,7 @@ def incident_rounds(seed: int, traits: Traits, side: Side, publishes_capacity: b
 
     plans = [(choose_operations(), None), (choose_operations(), random.choice([SIGKILL, SIGTERM]))]
     if publishes_capacity:
-        # These incidents have their own round, because each new volume also refreshes the capacity.
+        # GetCapacity fails in a separate round. A new volume refreshes the capacity, which would hide a missing retry.
         plans.insert(0, ([operations.PublishCapacity] * 2, None))
     for round_number, (kinds, restart) in enumerate(plans, 1):
         chosen = [kind(side, f"incident{round_number}{number}", random) for number, kind in enumerate(kinds)]

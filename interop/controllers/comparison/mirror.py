@@ -1,4 +1,4 @@
-"""Follows the objects of all seeds with one watch for each kind. Polling the API server would cost far more."""
+"""Caches the Kubernetes objects of all seeds with one watch for each kind, which is much cheaper than polling."""
 
 import threading
 from collections import defaultdict
@@ -12,11 +12,11 @@ KINDS.update(
     VolumeGroupSnapshotClass=(GROUP_SNAPSHOTS, "volumegroupsnapshotclasses", False),
     VolumeGroupSnapshotContent=(GROUP_SNAPSHOTS, "volumegroupsnapshotcontents", False),
 )
-# The kinds that the sidecars write, and those whose status follows from what they write
-COMPARED = ["PersistentVolumeClaim", "PersistentVolume", "VolumeAttachment", "CSIStorageCapacity", "Lease"]
-COMPARED += ["VolumeSnapshot", "VolumeSnapshotContent", "VolumeGroupSnapshot", "VolumeGroupSnapshotContent"]
-# Their events say nothing about the sidecars.
-OTHER_REPORTERS = ["persistentvolume-controller", "volume_expand", "snapshot-controller"]
+# The kinds of objects to compare. The sidecars either write these objects or indirectly determine their status.
+COMPARED_KINDS = ["PersistentVolumeClaim", "PersistentVolume", "VolumeAttachment", "CSIStorageCapacity", "Lease"]
+COMPARED_KINDS += ["VolumeSnapshot", "VolumeSnapshotContent", "VolumeGroupSnapshot", "VolumeGroupSnapshotContent"]
+# The comparison ignores events from these Kubernetes controllers, because they are not under test.
+IGNORED_EVENT_SOURCES = ["persistentvolume-controller", "volume_expand", "snapshot-controller"]
 
 
 class AllNamespaces(Api):
@@ -25,27 +25,31 @@ class AllNamespaces(Api):
 
 
 class Mirror:
-    """The objects by owner, which is a namespace or the first label of a driver's name."""
+    """A cache of Kubernetes objects and events, which watches keep up to date.
+
+    Objects are grouped by owner. The owner is the object's namespace or, for a cluster-scoped object, the driver's name
+    up to the first dot.
+    """
 
     def __init__(self) -> None:
         self.objects: defaultdict[str, dict[tuple[str, str], Json]] = defaultdict(dict)
-        # The kind and name for each UID, also of deleted objects
+        # For each owner, maps the UID of an object to its kind and name. Deleted objects stay in this map.
         self.uids: defaultdict[str, dict[str, tuple[str, str]]] = defaultdict(dict)
-        # By the UID of an object: the type and reason of its events, each with the last message
+        # For each object UID, maps the type and reason of an event to the event's latest message.
         self.events: defaultdict[str, dict[tuple[str, str], str]] = defaultdict(dict)
         self._error: Exception | None = None
-        for kind in (*COMPARED, "Event"):
+        for kind in (*COMPARED_KINDS, "Event"):
             threading.Thread(target=self._run, args=[kind], daemon=True).start()
 
     def check(self) -> None:
-        """Fails if the objects are no longer current."""
+        """Raises `Failure` if a watch has failed, because the cached objects are then stale."""
         if self._error:
             raise Failure(f"a watch of the comparison has failed: {self._error!r}")
 
     def _run(self, kind: str) -> None:
         try:
             self._follow(kind)
-        except Exception as error:  # noqa: BLE001 - `check` reports it in the thread of a seed
+        except Exception as error:  # noqa: BLE001 - `check` reports the error in the seed's thread
             self._error = error
 
     def _follow(self, kind: str) -> None:
@@ -60,7 +64,7 @@ class Mirror:
 
     def _update(self, kind: str, item: Json, is_deleted: bool) -> None:
         if kind == "Event":
-            if (field(item, "source", "component") or item.get("reportingComponent")) not in OTHER_REPORTERS:
+            if (field(item, "source", "component") or item.get("reportingComponent")) not in IGNORED_EVENT_SOURCES:
                 self.events[item["involvedObject"].get("uid")][item["type"], item["reason"]] = item.get("message", "")
             return
         metadata, spec = item["metadata"], item.get("spec", {})

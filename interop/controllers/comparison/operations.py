@@ -1,7 +1,7 @@
-"""The operations that an incident can make fail, and the changes that a user can make between two attempts.
+"""The volume operations that the comparison makes fail, and the changes that a user can make between two retries.
 
-Each operation has its own objects, classes and Secret. Their names contain the operation's name, and so do the
-operation's CSI requests, because the Secret contains its own name.
+Each operation has its own objects, classes and Secret, whose names contain the operation's name. The Secret's data
+contains that name too, so the test can recognize the operation's CSI requests.
 """
 
 from abc import ABC, abstractmethod
@@ -22,14 +22,14 @@ Change = Callable[[], None]
 
 
 class Operation(ABC):
-    """Something that a user requests, and for which a controller calls one CSI method."""
+    """A user's request, such as a volume expansion, for which a controller calls one CSI method."""
 
     method: str
     # The controller capability that the driver needs
     capability: str
     # The kinds of objects without which the controller cannot make the call
     dependencies: tuple[str, ...] = ("Secret",)
-    # The kinds of classes that the operation has in addition to its StorageClass
+    # The kinds of classes, such as VolumeSnapshotClass, that the operation needs in addition to its StorageClass
     other_classes: tuple[str, ...] = ()
 
     def __init__(self, side: Side, name: str, random: Random) -> None:
@@ -56,11 +56,11 @@ class Operation(ABC):
         """Returns whether the objects have reached the state that the user has last requested."""
 
     def changes(self) -> list[Change]:
-        """Returns the changes that a user can make between two attempts."""
+        """Returns the changes that a user can make while the controller retries the operation."""
         return [self.edit_label, self.delete_object]
 
     def act_as_kubernetes(self) -> None:
-        """Makes the writes of the scheduler or the kubelet for which the operation waits."""
+        """Simulates the scheduler or the kubelet, if the operation waits for them to update an object."""
 
     def has_reported_error(self) -> object:
         return any(event[:3] == (*self.subject, "Warning") for event in self.side.events())
@@ -76,7 +76,7 @@ class Operation(ABC):
         self.withhold("StorageClass")
 
     def withhold(self, kind: str) -> None:
-        """Deletes the operation's Secret or one of its classes."""
+        """Deletes the operation's Secret or class of this kind, until `provide_withheld` creates it again."""
         self.withheld.append(kind)
         self.side.delete(kind, self.class_name)
 
@@ -85,7 +85,7 @@ class Operation(ABC):
             self.provide(self.withheld.pop())
 
     def provide(self, kind: str) -> None:
-        """Creates the operation's Secret or one of its classes."""
+        """Creates the operation's Secret, StorageClass, VolumeSnapshotClass or VolumeAttributesClass."""
         driver = self.side.driver_name
         fields: dict[str, Json] = {
             "Secret": {"stringData": {"name": self.name}},
@@ -126,7 +126,7 @@ class Operation(ABC):
         return not (self.side.get(PVC, self.name) or self.side.get(PV, self.pv) or has_disk)
 
     def _create_snapshot(self, name: str) -> str:
-        """Creates a VolumeSnapshot of the PVC with the same name, and returns the name of its content."""
+        """Creates a VolumeSnapshot of the PVC `name`, and returns the name of its future VolumeSnapshotContent."""
         spec = {"source": {"persistentVolumeClaimName": name}, "volumeSnapshotClassName": self.class_name}
         return f"snapcontent-{self.side.create(SNAPSHOT, name, spec=spec)}"
 
@@ -198,7 +198,7 @@ class Restore(Clone):
 
 class DeleteVolume(Operation):
     method, capability = "DeleteVolume", "CREATE_DELETE_VOLUME"
-    # Both sides call DeleteVolume even without the Secret.
+    # Our provisioner and external-provisioner both call DeleteVolume even if the Secret is missing.
     dependencies = ()
     is_retained = False
 
@@ -276,7 +276,7 @@ class Expand(Operation):
     def act_as_kubernetes(self) -> None:
         if self.is_deleted or self._field("status.allocatedResourceStatuses.storage") != "NodeResizePending":
             return
-        # The mirror may be late, and each expansion must be finished only once.
+        # Read the PVC from the API server, because a stale cache could make the test finish an expansion twice.
         status = self.side.api.get(*self.subject)["status"]
         if status.get("allocatedResourceStatuses") == {"storage": "NodeResizePending"}:
             capacity = self.side.api.get(PV, self.pv)["spec"]["capacity"]
@@ -390,7 +390,7 @@ class DeleteSnapshot(TakeSnapshot):
 
 
 class PublishCapacity(Operation):
-    """The free capacity of a StorageClass changes, and an edit of the class makes the provisioner ask for it."""
+    """Changes a pool's free capacity, and edits its StorageClass so that the provisioner calls GetCapacity."""
 
     method, capability = "GetCapacity", "GET_CAPACITY"
     dependencies = ()

@@ -1,4 +1,4 @@
-"""Records what a side has done, without what differs between any two runs: names, UIDs, versions and times.
+"""Records CSI requests and objects for the comparison, and normalizes generated names, UIDs, versions and times.
 
 Requests are compared in every field, including secrets, and identical requests count once. Objects are compared
 without `managedFields` and `generation`. Events are compared by type and reason, without their messages.
@@ -14,32 +14,35 @@ from controllers.comparison.differences import Record
 from controllers.comparison.side import Side
 
 VOLATILE = ["managedFields", "generation"]
-# Lists without an order: several controllers add finalizers and conditions, and upstream takes expressions from a map.
+# These lists are sorted before the comparison, because their order is arbitrary. Several controllers add finalizers and
+# conditions, and upstream builds `matchExpressions` from a Go map.
 UNORDERED = ["finalizers", "conditions", "matchExpressions"]
 GENERATED = re.compile(r"(?<![0-9a-f])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{10,64})(?![0-9a-f])")
-# The driver's own times are in 2001, and stay as they are.
+# Matches timestamps since 2020, which differ between runs. The driver's fixed timestamps from 2001 are still compared.
 RECENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.]+Z")
 RECENT_NANOSECONDS = 1_577_836_800 * 10**9
-# The start time and a random number, before the name of the driver
+# Matches the start time and the random number that precede the driver's name in a provisioner's identity.
 PROVISIONER_IDENTITY = re.compile(r"^\d{13}-\d{1,4}-")
 
 
 class Recorder:
     def __init__(self, side: Side) -> None:
         self.side = side
-        self._meanings: dict[str, str] = {}
+        self._placeholders: dict[str, str] = {}
 
     def record(self) -> Record:
         side = self.side
-        calls = [(call.method, call.request) for call in side.storage.calls.copy()] + side.driver.unreadable
-        objects = side.mirror.objects[side.name].copy() | side.kept
+        calls = [
+            (call.method, call.request) for call in side.storage.calls.copy()
+        ] + side.driver.requests_with_unknown_fields
+        objects = side.mirror.objects[side.name].copy() | side.saved_states
         objects["Storage", ""] = side.storage.contents()
         events: Json = {}
         objects["Event", ""] = events
         for kind, name, event_type, reason, message in side.events():
             cause = "conflict" if "the object has been modified" in message else True
             events.setdefault(f"{kind} {name}", {})[f"{event_type} {reason}"] = cause
-        self._learn_names()
+        self._update_placeholders()
 
         record = Record({}, {})
         for method, text in dict.fromkeys((method, json.dumps(request, sort_keys=True)) for method, request in calls):
@@ -54,23 +57,25 @@ class Recorder:
             record.objects[kind, self._text(name)] = item
         return record
 
-    def _learn_names(self) -> None:
-        """Notes what each UID and each hash in a name stands for."""
-        self._meanings |= {name.removeprefix("csi-"): meaning for name, meaning in self.side.aliases.items()}
+    def _update_placeholders(self) -> None:
+        """Maps each UID and each hash in a generated name to a placeholder that is the same in every run."""
+        self._placeholders |= {
+            name.removeprefix("csi-"): placeholder for name, placeholder in self.side.aliases.items()
+        }
         for uid, (kind, name) in self.side.mirror.uids[self.side.name].copy().items():
-            self._meanings[uid] = f"<UID of {kind} {name}>".replace("PersistentVolumeClaim ", "")
+            self._placeholders[uid] = f"<UID of {kind} {name}>".replace("PersistentVolumeClaim ", "")
             for length in (10, 16, 32):
-                self._meanings[uid.replace("-", "")[:length]] = f"<{length} digits of {name}>"
+                self._placeholders[uid.replace("-", "")[:length]] = f"<{length} digits of {name}>"
             if kind == "VolumeGroupSnapshot":
                 for disk in self.side.storage.disks.copy():
-                    self._meanings[sha256(f"{uid}{disk}".encode()).hexdigest()] = f"<{disk} in {name}>"
+                    self._placeholders[sha256(f"{uid}{disk}".encode()).hexdigest()] = f"<{disk} in {name}>"
 
     def _normalize(self, value: Any, key: str = "") -> Any:
         if key == "resourceVersion":
             return "<version>"
         if isinstance(value, dict):
             fields = cast(Json, value).items()
-            return {self._text(key): self._normalize(it, key) for key, it in fields if key not in VOLATILE}
+            return {self._text(key): self._normalize(child, key) for key, child in fields if key not in VOLATILE}
         if isinstance(value, list):
             items = [self._normalize(item) for item in cast(list[Any], value)]
             return sorted(items, key=json.dumps) if key in UNORDERED else items
@@ -80,7 +85,7 @@ class Recorder:
 
     def _text(self, text: str) -> str:
         def replace(found: re.Match[str]) -> str:
-            meaning = self._meanings.get(found[0])
-            return self._text(meaning) if meaning else found[0]
+            placeholder = self._placeholders.get(found[0])
+            return self._text(placeholder) if placeholder else found[0]
 
         return GENERATED.sub(replace, text).replace(self.side.name, "side")

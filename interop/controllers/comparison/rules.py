@@ -1,4 +1,7 @@
-"""The differences that are intended. Each rule names its row in docs/explanation/upstream.md."""
+"""Rules that recognize the intended differences between our controllers and the upstream sidecars.
+
+Each rule names the table row in docs/explanation/upstream.md that documents the difference.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -9,42 +12,59 @@ from controllers.comparison.differences import Difference
 
 @dataclass(frozen=True)
 class Rule:
-    # The first cell of the row
+    # The first cell of the table row in docs/explanation/upstream.md that documents the difference
     row: str
     matches: Callable[[Difference, Traits], bool]
 
 
-def is_clone_finalizer(it: Difference, _: Traits) -> bool:
+def is_clone_finalizer(difference: Difference, _: Traits) -> bool:
     finalizer = "provisioner.storage.kubernetes.io/cloning-protection"
-    if (it.kind, it.path) != ("PersistentVolumeClaim", ("metadata", "finalizers")):
+    if (difference.kind, difference.path) != ("PersistentVolumeClaim", ("metadata", "finalizers")):
         return False
-    return [name for name in it.upstream or [] if name != finalizer] == it.ours
+    return [name for name in difference.upstream or [] if name != finalizer] == difference.ours
 
 
-def is_start_of_rejected_provisioning(it: Difference, _: Traits) -> bool:
-    is_missing = (it.kind, it.path[1:], it.ours) == ("Event", ("Normal Provisioning",), None)
-    return is_missing and "Normal ProvisioningSucceeded" not in it.whole[it.path[0]]
+def is_start_of_rejected_provisioning(difference: Difference, _: Traits) -> bool:
+    is_missing = (difference.kind, difference.path[1:], difference.ours) == ("Event", ("Normal Provisioning",), None)
+    return is_missing and "Normal ProvisioningSucceeded" not in difference.whole[difference.path[0]]
 
 
-def is_warning_about_conflict(it: Difference, _: Traits) -> bool:
-    return (it.kind, it.upstream, it.ours) == ("Event", "conflict", None)
+def is_warning_about_conflict(difference: Difference, _: Traits) -> bool:
+    return (difference.kind, difference.upstream, difference.ours) == ("Event", "conflict", None)
 
 
-def is_empty_topology(it: Difference, traits: Traits) -> bool:
-    is_empty = (it.kind, it.path, it.upstream, it.ours) == ("GetCapacity", ("accessible_topology",), {}, None)
+def is_empty_topology(difference: Difference, traits: Traits) -> bool:
+    is_empty = (difference.kind, difference.path, difference.upstream, difference.ours) == (
+        "GetCapacity",
+        ("accessible_topology",),
+        {},
+        None,
+    )
     return is_empty and not traits.has_topology
 
 
-def is_capacity_without_topology(it: Difference, traits: Traits) -> bool:
-    return (it.kind, it.path, it.upstream) == ("CSIStorageCapacity", (), None) and not traits.has_topology
+def is_capacity_without_topology(difference: Difference, traits: Traits) -> bool:
+    return (difference.kind, difference.path, difference.upstream) == (
+        "CSIStorageCapacity",
+        (),
+        None,
+    ) and not traits.has_topology
 
 
-def is_saved_volume_handle(it: Difference, _: Traits) -> bool:
-    is_annotation = (it.kind, it.path[:2], it.upstream) == ("VolumeAttachment", ("metadata", "annotations"), None)
-    if is_annotation and it.path[-1] in ("csi-identity/publish-secret", "csi-identity/attachment-uid"):
+def is_saved_volume_handle(difference: Difference, _: Traits) -> bool:
+    is_annotation = (difference.kind, difference.path[:2], difference.upstream) == (
+        "VolumeAttachment",
+        ("metadata", "annotations"),
+        None,
+    )
+    if is_annotation and difference.path[-1] in ("csi-identity/publish-secret", "csi-identity/attachment-uid"):
         return True
     # The normalized name of a VolumeAttachment contains its volume handle.
-    return is_annotation and it.path[-1].endswith("/volume-handle") and f"<{it.ours} on " in it.name
+    return (
+        is_annotation
+        and difference.path[-1].endswith("/volume-handle")
+        and f"<{difference.ours} on " in difference.name
+    )
 
 
 def is_process_of_lease(difference: Difference, _: Traits) -> bool:
@@ -104,5 +124,5 @@ RULES = [
 
 
 def explain(difference: Difference, traits: Traits) -> str | None:
-    """The row that documents a difference."""
+    """Returns the title of the row in upstream.md that documents a difference, or None if it is not intended."""
     return next((rule.row for rule in RULES if rule.matches(difference, traits)), None)

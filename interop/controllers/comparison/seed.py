@@ -1,7 +1,8 @@
-"""Runs the workload of one seed on both sides, round by round, and compares them after each round.
+"""Runs one seed's workload against our controllers and the upstream sidecars, and compares them after each round.
 
-In the first rounds nothing fails, and everything is compared. The later rounds have incidents. After those rounds, only
-the objects and the storage are compared, because the requests and events depend on the number and order of retries.
+A round is a batch of concurrent actions. In the first rounds nothing fails, and everything is compared. The later
+rounds inject failures (see incidents.py). After those rounds, only the objects and the storage are compared, because
+the requests and events depend on the number and order of retries.
 """
 
 import time
@@ -21,33 +22,34 @@ from controllers.comparison.rules import explain
 from controllers.comparison.side import Side
 from controllers.comparison.workload import Action, Goal, Workload
 
-# Seconds for the actions of a round
+# The timeout in seconds for one round, which is a batch of concurrent actions
 ROUND_LIMIT = 120
-# A difference counts when neither side has changed anything for this many seconds.
-PATIENCE = 15
+# A difference is reported only after the recorded requests and objects have not changed for this many seconds.
+SETTLE_TIME = 15
 # The seconds that the controllers get to notice a user's change. This is longer than their longest backoff.
 NOTICE_TIME = 3
-# The seconds after which an incident counts as unfinished. This includes a restart, and the expiry of a Lease.
+# The seconds that the controllers get to recover from an injected failure. This allows for a restart and a
+# Lease expiry.
 RECOVERY_LIMIT = 60
-# On a busy machine, an upstream sidecar exits if the driver takes over a second to return its name.
+# How often an upstream sidecar may exit. On a busy machine, it exits if GetPluginInfo takes over a second.
 UPSTREAM_RESTARTS = 5
 
 
 class Stuck(Exception):
-    """A side does not finish its actions."""
+    """The comparison cannot continue, because a sidecar has exited or the controllers have not finished in time."""
 
 
 @dataclass
 class Result:
     seed: int
-    # The traits and flags, and the actions of each round
+    # The report's lines about the driver's behaviour, the sidecars' flags, and the actions of each round
     history: list[str] = field(default_factory=list[str])
     problems: list[str] = field(default_factory=list[str])
-    # The rows of the intended differences that occurred
+    # The intended differences that occurred, as the titles of their rows in docs/explanation/upstream.md
     rows: set[str] = field(default_factory=set[str])
-    # The number of distinct requests of each method, on our side
+    # The number of distinct requests that our controllers sent for each CSI method
     calls: dict[str, int] = field(default_factory=dict[str, int])
-    # The description of each incident, and the titles of the sides that have finished it
+    # The description of each injected failure, and who has recovered from it: "upstream", "ours", both or neither
     incidents: list[tuple[str, list[str]]] = field(default_factory=list[tuple[str, list[str]]])
 
 
@@ -56,14 +58,16 @@ class Comparison:
         random = Random(seed)
         self.traits = Traits.choose(random)
         self.flags = choose_flags(random, self.traits)
-        self.result = Result(seed, [str(self.traits), *(f"{role}: {' '.join(it)}" for role, it in self.flags.items())])
+        self.result = Result(
+            seed, [str(self.traits), *(f"{role}: {' '.join(flags)}" for role, flags in self.flags.items())]
+        )
         self.mirror = mirror
         self.sides = [Side(seed, is_upstream, self.traits, mirror, logs) for is_upstream in (True, False)]
         self._recorders = [Recorder(side) for side in self.sides]
         self._reported: set[str] = set()
-        # The description of each incident so far, by its name
+        # Maps the name of each incident that has run to its description.
         self._descriptions: dict[str, str] = {}
-        # The names of the incidents that a side has not finished. Their objects are not compared.
+        # The names of the incidents from which we or upstream did not recover. Their objects are not compared.
         self._unfinished: set[str] = set()
 
     def run(self, only_incidents: bool) -> Result:
@@ -105,7 +109,7 @@ class Comparison:
             if time.monotonic() > deadline:
                 lines = [f"{side.title} does not {goal.text}" for side, _, goal in running]
                 for side in dict.fromkeys(side for side, _, _ in running):
-                    lines += [f"{side.title}: {' '.join(it)}" for it in side.events() if it[2] == "Warning"]
+                    lines += [f"{side.title}: {' '.join(event)}" for event in side.events() if event[2] == "Warning"]
                 raise Stuck("\n    ".join([f"round {number} takes over {ROUND_LIMIT} s", *lines]))
             running = [
                 (side, action, following)
@@ -114,7 +118,7 @@ class Comparison:
             ]
 
     def _run_incidents(self, number: int, rounds: Sequence[IncidentRound]) -> None:
-        """Takes both sides through one round of incidents. It is a problem if only upstream finishes an incident."""
+        """Runs one batch of failing operations, and reports a problem for each that only upstream recovers from."""
         self._run_round(number, [[incident.prepare() for incident in own.incidents] for own in rounds])
         self._run_round(number, [[incident.fail() for incident in own.incidents] for own in rounds])
         for own in rounds:
@@ -136,7 +140,7 @@ class Comparison:
                 self.result.problems.append(f"in round {number}, only upstream can {goals[0].text}")
 
     def _wait_for_recovery(self, upstream_goals: list[Goal], our_goals: list[Goal]) -> None:
-        """Waits until both sides have reached their goals, or until the time for that is over."""
+        """Waits until our controllers and the upstream sidecars have reached their goals, or until a timeout."""
         start = time.monotonic()
         while time.monotonic() < start + RECOVERY_LIMIT:
             time.sleep(0.2)
@@ -144,12 +148,16 @@ class Comparison:
             upstream_open, ours_open = (
                 [goal for goal in goals if not goal.is_reached()] for goals in (upstream_goals, our_goals)
             )
-            # A goal such as "no volume exists" can hold before the next retry, and then be lost for a moment.
-            if not ours_open and time.monotonic() > start + (PATIENCE if upstream_open else NOTICE_TIME):
+            # Always wait for one more retry. A goal such as "no volume exists" can hold before the retry, and then be
+            # false for a moment.
+            if not ours_open and time.monotonic() > start + (SETTLE_TIME if upstream_open else NOTICE_TIME):
                 return
 
     def _differences(self, upstream: Record, ours: Record) -> list[Difference]:
-        """Returns the differences that count in the current round."""
+        """Returns the differences between two records. After the first injected failure, it skips requests and events.
+
+        It also skips the objects of operations that either our controllers or the upstream sidecars did not finish.
+        """
         if not self.result.incidents:
             return list(compare(upstream, ours))
         differences: list[Difference] = []
@@ -160,7 +168,10 @@ class Comparison:
         return differences
 
     def _compare(self, number: int) -> None:
-        """Waits until both sides are at rest. Some writes follow the goal of an action, and events come last."""
+        """Waits until the requests and objects stop changing, and adds the unintended differences to the result.
+
+        The wait is needed because controllers still write objects and events after an action has reached its goal.
+        """
         records: list[Record] = []
         changed, deadline = 0.0, time.monotonic() + ROUND_LIMIT
         while True:
@@ -169,8 +180,10 @@ class Comparison:
             now = time.monotonic()
             changed = changed if records == previous else now
             found = [(difference, explain(difference, self.traits)) for difference in self._differences(*records)]
-            new: list[Difference] = [it for it, row in found if not row and str(it) not in self._reported]
-            if (records == previous and (not new or now > changed + PATIENCE)) or now > deadline:
+            new: list[Difference] = [
+                difference for difference, row in found if not row and str(difference) not in self._reported
+            ]
+            if (records == previous and (not new or now > changed + SETTLE_TIME)) or now > deadline:
                 break
             time.sleep(1 if new and records == previous else 0.4)
         if records != previous:

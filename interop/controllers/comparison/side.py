@@ -1,4 +1,4 @@
-"""One side of a comparison: a driver, its sidecars, and a namespace and names that nothing else uses."""
+"""One side of the comparison: either our controllers or the upstream sidecars, with their own driver and namespace."""
 
 import re
 from contextlib import suppress
@@ -15,7 +15,7 @@ from controllers.comparison.mirror import Mirror
 from controllers.sidecars import Pod
 from harness.cluster import WORK
 
-# The upstream sidecars limit their requests, and often retry because their caches are a moment late.
+# These flags speed up the test. The upstream sidecars throttle their API requests, and often retry after stale reads.
 COMMON_FLAGS = ["--kube-api-qps=500", "--kube-api-burst=500", "--retry-interval-start=200ms", "--retry-interval-max=2s"]
 UNITS = {"": 1} | {unit: 1000 ** (power + 1) for power, unit in enumerate("kMGT")}
 UNITS |= {f"{unit}i": 1024 ** (power + 1) for power, unit in enumerate("KMGT")}
@@ -26,24 +26,26 @@ class Side:
         self.is_upstream, self.mirror = is_upstream, mirror
         self.title = "upstream" if is_upstream else "ours"
         self.name = f"seed{seed}-{self.title}"
-        self.driver_name, self.vault = f"{self.name}.example.com", f"{self.name}-vault"
+        self.driver_name, self.secret_namespace = f"{self.name}.example.com", f"{self.name}-vault"
         self.api = Api(self.name)
         self.storage = Backend(traits)
         self.driver = DriverWithTraits(self.driver_name, self.storage, WORK / f"{self.name}.sock")
         self.driver.intercept = self.injector = FailureInjector()
-        # As with `hostNetwork`, the host name has dots, and differs from the name of the pod.
+        # Simulate a pod with `hostNetwork`, whose host name has dots and differs from the pod's name.
         self.pod = Pod(f"{self.name}.example.com", self.name, self.driver.socket, logs)
         self.pod.environment["POD_NAME"] = "controller-0"
-        # What generated names stand for
+        # Maps the hashed name of each VolumeAttachment to a readable placeholder with its volume handle and node.
         self.aliases: dict[str, str] = {}
-        # Objects as they were in the middle of an action
-        self.kept: dict[tuple[str, str], Json] = {}
+        # The intermediate states of objects that `save_state` has saved for the comparison
+        self.saved_states: dict[tuple[str, str], Json] = {}
         self._created: list[tuple[str, str]] = []
         self._secrets: set[tuple[str, str]] = set()
         self._provisioner_flags: dict[str, str] = {}
 
     def start(self, flags: dict[str, list[str]]) -> None:
-        self._provisioner_flags = {name: value for name, _, value in (it.partition("=") for it in flags["provisioner"])}
+        self._provisioner_flags = {
+            name: value for name, _, value in (flag.partition("=") for flag in flags["provisioner"])
+        }
         self.driver.start()
         for role, own in flags.items():
             self.pod.sidecar(role, *own, *COMMON_FLAGS, upstream=self.is_upstream)
@@ -55,19 +57,19 @@ class Side:
         self.start(flags)
 
     def close(self) -> None:
-        """Also deletes the objects, which would slow down the sidecars of later seeds."""
+        """Stops the sidecars and the driver, and deletes their objects, which would slow down later seeds."""
         self.pod.stop()
         self.driver.stop()
         left = list(self.mirror.objects[self.name])
         classes = [(kind, name) for kind, name in self._created if kind.endswith(("Class", "Node"))]
         for kind, name in left + classes:
             self.api.delete(kind, name)
-        for kind, name in left + [it for it in classes if it[0] == "VolumeAttributesClass"]:
+        for kind, name in left + [key for key in classes if key[0] == "VolumeAttributesClass"]:
             with suppress(ApiError):
                 self.api.patch(kind, name, {"metadata": {"finalizers": None}})
 
     def create(self, kind: str, name: str, metadata: Json | None = None, **fields: Any) -> str:
-        """Returns the UID."""
+        """Creates a Kubernetes object, and returns its UID."""
         self._created.append((kind, name))
         return self.api.create(kind, name, metadata, **fields)["metadata"]["uid"]
 
@@ -85,7 +87,7 @@ class Side:
         return name
 
     def secret(self, namespace: str, name: str) -> Json:
-        """Creates a Secret whose content shows its name, unless it exists, and returns a reference."""
+        """Creates a Secret unless it exists, and returns a reference to it. The Secret's data contains its own name."""
         if (namespace, name) not in self._secrets:
             self._secrets.add((namespace, name))
             secret = {"metadata": {"name": name}, "stringData": {"from": f"{namespace}/{name}", "key": " pä55\n"}}
@@ -93,20 +95,20 @@ class Side:
         return {"name": name, "namespace": namespace}
 
     def get(self, kind: str, name: str, path: str = "kind") -> Any:
-        """The value of a field such as `status.phase`, or None."""
+        """Returns a field of a cached object, such as `status.phase`, or None if the object or field is missing."""
         return field(self.mirror.objects[self.name].get((kind, name)), *path.split("."))
 
     def size(self, kind: str, name: str, path: str) -> int:
-        """The bytes of `storage` in a list of resources."""
+        """Returns the `storage` quantity below a path such as `status.capacity`, in bytes."""
         number, unit = re.findall(r"(\d+)(.*)", self.get(kind, name, f"{path}.storage"))[0]
         return int(number) * (10 ** int(unit[1:]) if unit.startswith("e") else UNITS[unit])
 
-    def keep(self, kind: str, name: str, moment: str) -> None:
-        """Adds an object to the comparison as it is now."""
-        self.kept[kind, f"{name} {moment}"] = self.mirror.objects[self.name][kind, name]
+    def save_state(self, kind: str, name: str, moment: str) -> None:
+        """Saves the current state of an object, so that the comparison also covers this intermediate state."""
+        self.saved_states[kind, f"{name} {moment}"] = self.mirror.objects[self.name][kind, name]
 
     def events(self) -> list[tuple[str, str, str, str, str]]:
-        """The kind and name of an object, and the type, reason and message of one of its events."""
+        """Returns the Kubernetes events as tuples of object kind, object name, event type, reason and message."""
         uids, events = self.mirror.uids[self.name].copy(), self.mirror.events
         return [(*key, *event, message) for uid, key in uids.items() for event, message in events[uid].copy().items()]
 
@@ -114,7 +116,7 @@ class Side:
         return any((event[1], event[3]) == (name, reason) for event in self.events())
 
     def volume_name(self, uid: str) -> str:
-        """The name that the PV of a PVC has to get."""
+        """Returns the name that the provisioner must give to the PV for the PVC with this UID."""
         length = self._provisioner_flags.get("--volume-name-uuid-length")
         prefix = self._provisioner_flags.get("--volume-name-prefix", "pvc")
         return f"{prefix}-{uid.replace('-', '')[: int(length)] if length else uid}"

@@ -1,4 +1,4 @@
-"""The rules for intended differences hide nothing that docs/explanation/upstream.md does not list."""
+"""Tests that the rules in rules.py accept only the differences that docs/explanation/upstream.md lists."""
 
 from random import Random
 
@@ -19,7 +19,11 @@ def test_each_rule_has_its_row(row):
 
 def unexplained(upstream, ours):
     traits = Traits.choose(Random(1))
-    return [(it.name, ".".join(it.path)) for it in compare(upstream, ours) if not explain(it, traits)]
+    return [
+        (difference.name, ".".join(difference.path))
+        for difference in compare(upstream, ours)
+        if not explain(difference, traits)
+    ]
 
 
 def test_a_missing_secret_is_shown_on_its_request():
@@ -30,9 +34,9 @@ def test_a_missing_secret_is_shown_on_its_request():
 
 
 def test_the_rule_for_clones_hides_no_other_finalizer():
-    def claim(*finalizers):
+    def pvc(*finalizers):
         return Record({}, {("PersistentVolumeClaim", "data"): {"metadata": {"finalizers": list(finalizers)}}})
 
-    assert unexplained(claim("a", CLONING), claim("a")) == []
-    assert unexplained(claim("a", "b", CLONING), claim("a")) == [("data", "metadata.finalizers")]
-    assert unexplained(claim("a"), claim("a", CLONING)) == [("data", "metadata.finalizers")]
+    assert unexplained(pvc("a", CLONING), pvc("a")) == []
+    assert unexplained(pvc("a", "b", CLONING), pvc("a")) == [("data", "metadata.finalizers")]
+    assert unexplained(pvc("a"), pvc("a", CLONING)) == [("data", "metadata.finalizers")]

@@ -1,6 +1,7 @@
-"""What users, the scheduler and the kubelet do in one seed.
+"""Generates the random actions of users, the scheduler and the kubelet for one seed of the comparison.
 
-Each choice depends only on the seed and on earlier choices, never on the cluster, so both sides get the same workload.
+Each choice depends only on the seed and on earlier choices, never on the cluster. Our controllers and the upstream
+sidecars therefore get the same workload.
 """
 
 from collections.abc import Callable, Iterator
@@ -18,20 +19,20 @@ ACTIONS_PER_ROUND = 7
 SIZES = {"1Gi": GIB, "1500Mi": 1500 << 20, "1G": 10**9, "0.5Gi": GIB // 2, "12345678": 12345678, "2e9": 2 * 10**9}
 ACCESS_MODES = [["ReadWriteOnce"]] * 3 + [["ReadWriteOncePod"], ["ReadWriteMany"], ["ReadOnlyMany"], ["ReadOnlyMany"]]
 ACCESS_MODES += [["ReadWriteMany", "ReadWriteOnce"], ["ReadOnlyMany", "ReadWriteMany"]]
-# CSI has no single mode for these, so such a volume can be created, but not attached or expanded.
+# No CSI access mode matches this combination, so such a volume can be created, but not attached or expanded.
 MIXED_MODES = ["ReadWriteOnce", "ReadOnlyMany"]
 ATTRIBUTES_CLASSES = ["silver", "gold", "platinum"]
 
 
 @dataclass
 class Goal:
-    """What the controllers have to achieve before an action continues."""
+    """A state that the test waits for, such as a bound PVC, with a description for reports."""
 
     text: str
     is_reached: Callable[[], object]
 
 
-# An action that is not possible at the moment ends without a goal.
+# A generator that changes objects and yields each state to wait for. It yields nothing if no object suits the action.
 Action = Iterator[Goal]
 
 
@@ -76,10 +77,13 @@ class Workload:
         self.count = 0
 
     def prepare(self) -> None:
-        """Creates the nodes and the classes. This comes before the sidecars start, so that their caches have them."""
+        """Creates the namespaces, nodes and classes.
+
+        Call it before the sidecars start, to avoid stale caches.
+        """
         side, random = self.side, self.random
         side.create("Namespace", side.name)
-        side.create("Namespace", side.vault)
+        side.create("Namespace", side.secret_namespace)
         keys = random.choice([[ZONE], [ZONE, RACK], [REGION, ZONE, RACK]])
         is_mixed = random.random() < 0.4
         for number in range(random.randint(2, 5)):
@@ -93,7 +97,7 @@ class Workload:
             side.create("CSINode", name, spec={"drivers": [driver]})
         for number in range(4):
             name = f"{side.name}-class{number}"
-            fields = classes.storage_class(random, self.traits, side.vault, list(self.nodes.values()))
+            fields = classes.storage_class(random, self.traits, side.secret_namespace, list(self.nodes.values()))
             side.create("StorageClass", name, provisioner=side.driver_name, **fields)
             self.storage_classes[name] = fields
         misspelled = {f"{classes.RESERVED}provisoner-secret-name": "login"}
@@ -107,19 +111,20 @@ class Workload:
         for kind, known in self.snapshot_classes.items():
             for number in range(2):
                 name = f"{side.name}-class{number}"
-                known[name] = classes.snapshot_class(random, side.vault, kind == "VolumeGroupSnapshot")
+                known[name] = classes.snapshot_class(random, side.secret_namespace, kind == "VolumeGroupSnapshot")
                 side.create(f"{kind}Class", name, driver=side.driver_name, **known[name])
 
     def rounds(self) -> Iterator[list[Action]]:
-        """The actions of a round run concurrently, on different objects. The last rounds delete everything.
+        """Yields rounds, which are lists of actions that run concurrently on different objects.
 
-        An action makes all its random choices before its first goal, and the actions of a round start in their order.
+        The last rounds delete all PVCs and snapshots. To keep a seed reproducible, the actions of a round start in
+        order, and each action makes all its random choices before it yields its first goal.
         """
         can, traits = self.traits.can, self.traits
         weights: dict[Callable[[], Action], float] = {
             self.provision: 2,
             self.import_volume: 1,
-            self.request_the_impossible: 0.5,
+            self.create_invalid_pvc: 0.5,
             self.attach: 3,
             self.detach: 1,
             self.delete_volume: 1,
@@ -153,20 +158,20 @@ class Workload:
             yield from self._provision(volume, {"dataSource": {"kind": PVC, "name": source.name}})
 
     def restore(self) -> Action:
-        if source := self._take_snapshot(lambda it: it.kind == "VolumeSnapshot"):
+        if source := self._take_snapshot(lambda snapshot: snapshot.kind == "VolumeSnapshot"):
             reference = {"apiGroup": "snapshot.storage.k8s.io", "kind": source.kind, "name": source.name}
             key = self.random.choice(["dataSource", "dataSourceRef"])
             yield from self._provision(self._new_volume(source.mode, source.size), {key: reference})
 
     def import_volume(self) -> Action:
-        """A PV that an administrator or an older provisioner has written."""
+        """Creates a PV for an existing disk, as an administrator or an older provisioner would, and binds a PVC."""
         side, random, volume = self.side, self.random, self._new_volume()
         volume.pv, volume.handle = f"{side.name}-{volume.name}", f"imported/{volume.name}"
         volume.is_retained, volume.attributes = random.random() < 0.3, None
         csi = self._csi_source(volume.handle)
         if random.random() < 0.6:
-            csi["controllerExpandSecretRef"] = side.secret(side.vault, "imported-expand")
-        # Without this annotation no provisioner deletes the PV. With it, the Secret comes from the StorageClass.
+            csi["controllerExpandSecretRef"] = side.secret(side.secret_namespace, "imported-expand")
+        # A provisioner deletes the PV only if it has this annotation. DeleteVolume then gets the StorageClass's Secret.
         annotations = {} if volume.is_retained else {"pv.kubernetes.io/provisioned-by": side.driver_name}
         parameters = self.storage_classes[volume.storage_class]["parameters"]
         if any("pvc.annotations" in value for value in parameters.values()):
@@ -184,13 +189,15 @@ class Workload:
         self._create_secrets(volume)
         side.storage.import_volume(volume.handle, volume.size)
         side.create(PV, volume.pv, {"annotations": annotations}, spec=spec)
-        self._create_claim(volume, {"volumeName": volume.pv})
+        self._create_pvc(volume, {"volumeName": volume.pv})
         yield self._until(f"import {volume.name}", PVC, volume.name, "status.phase", "Bound")
 
-    def request_the_impossible(self) -> Action:
-        """A PVC that both sides have to reject without a call."""
+    def create_invalid_pvc(self) -> Action:
+        """Creates an invalid PVC, waits until the provisioner has rejected it, and deletes the PVC."""
         side, name = self.side, self._name("impossible")
-        immediate = [name for name, it in self.storage_classes.items() if it["volumeBindingMode"] == "Immediate"]
+        immediate = [
+            name for name, fields in self.storage_classes.items() if fields["volumeBindingMode"] == "Immediate"
+        ]
         mistakes: list[Json] = [{"storageClassName": f"{side.name}-misspelled"}]
         for storage_class in immediate[:1]:
             mistakes += [
@@ -211,20 +218,24 @@ class Workload:
         side, node = self.side, self.random.choice(list(self.nodes))
         if self.random.random() < 0.1:
             yield from self._attach_inline(node)
-        elif volume := self._take_volume(lambda it: it.access_modes != MIXED_MODES and node not in it.attachments):
+        elif volume := self._take_volume(
+            lambda volume: volume.access_modes != MIXED_MODES and node not in volume.attachments
+        ):
             name = volume.attachments[node] = side.attach(volume.handle, node, {"persistentVolumeName": volume.pv})
             goal = f"attach {volume.name} to {node.removeprefix(side.name + '-')}"
             yield self._until(goal, "VolumeAttachment", name, "status.attached", True)
 
     def detach(self) -> Action:
-        if volume := self._take_volume(lambda it: bool(it.attachments)):
+        if volume := self._take_volume(lambda volume: bool(volume.attachments)):
             name = volume.attachments.pop(self.random.choice(list(volume.attachments)))
             self.side.delete("VolumeAttachment", name)
             yield Goal(f"detach {volume.name}", lambda: not self.side.get("VolumeAttachment", name))
 
     def expand(self) -> Action:
         side, is_offline = self.side, self.traits.expansion == "OFFLINE"
-        volume = self._take_volume(lambda it: it.access_modes != MIXED_MODES and not (is_offline and it.attachments))
+        volume = self._take_volume(
+            lambda volume: volume.access_modes != MIXED_MODES and not (is_offline and volume.attachments)
+        )
         if not volume:
             return
         size = volume.size = self.traits.rounded(volume.size) + self.random.choice([GIB, 10**9, 1])
@@ -233,8 +244,8 @@ class Workload:
         if self.traits.expands_on_node:
             yield self._until(goal, PVC, volume.name, "status.allocatedResourceStatuses.storage", "NodeResizePending")
             yield Goal(f"{goal}: the PV", lambda: side.size(PV, volume.pv, "spec.capacity") >= size)
-            side.keep(PVC, volume.name, f"before the kubelet expands it to {size}")
-            side.keep(PV, volume.pv, f"before the kubelet expands it to {size}")
+            side.save_state(PVC, volume.name, f"before the kubelet expands it to {size}")
+            side.save_state(PV, volume.pv, f"before the kubelet expands it to {size}")
             status = {"capacity": side.get(PV, volume.pv, "spec.capacity"), "allocatedResourceStatuses": None}
             side.patch(PVC, volume.name, {"status": status | {"conditions": None}})
         yield Goal(goal, lambda: side.size(PVC, volume.name, "status.capacity") >= size)
@@ -250,7 +261,7 @@ class Workload:
 
     def delete_volume(self) -> Action:
         side = self.side
-        if not (volume := self._take_volume(lambda it: not it.attachments)):
+        if not (volume := self._take_volume(lambda volume: not volume.attachments)):
             return
         self.volumes.remove(volume)
         if self.random.random() < 0.25:
@@ -321,18 +332,20 @@ class Workload:
     def _provision(self, volume: Volume, spec: Json) -> Action:
         side, storage_class = self.side, self.storage_classes[volume.storage_class]
         self._create_secrets(volume)
-        volume.pv = side.volume_name(self._create_claim(volume, spec))
+        volume.pv = side.volume_name(self._create_pvc(volume, spec))
         self._create_secrets(volume)
         if storage_class["volumeBindingMode"] == "WaitForFirstConsumer":
-            node = self.random.choice([name for name, it in self.nodes.items() if classes.allows(storage_class, it)])
+            node = self.random.choice(
+                [name for name, labels in self.nodes.items() if classes.allows(storage_class, labels)]
+            )
             side.patch(PVC, volume.name, {"metadata": {"annotations": {"volume.kubernetes.io/selected-node": node}}})
         sources = "".join(f" from {source['name']}" for source in spec.values())
         yield self._until(f"provision {volume.name}{sources}", PVC, volume.name, "status.phase", "Bound")
         yield self._until(f"bind the PV of {volume.name}", PV, volume.pv, "status.phase", "Bound")
         volume.handle = side.get(PV, volume.pv, "spec.csi.volumeHandle")
 
-    def _create_claim(self, volume: Volume, more: Json) -> str:
-        """Returns the UID."""
+    def _create_pvc(self, volume: Volume, more: Json) -> str:
+        """Creates the PVC of a volume with the additional spec fields in `more`, and returns the PVC's UID."""
         size = next((text for text, size in SIZES.items() if size == volume.size), str(volume.size))
         spec = {
             "storageClassName": volume.storage_class,
@@ -363,7 +376,7 @@ class Workload:
             "volumeAttributes": classes.plain_parameters(self.random),
         }
         if self.random.random() < 0.5:
-            csi["controllerPublishSecretRef"] = self.side.secret(self.side.vault, "imported-publish")
+            csi["controllerPublishSecretRef"] = self.side.secret(self.side.secret_namespace, "imported-publish")
         return csi
 
     def _attach_inline(self, node: str) -> Action:
@@ -372,7 +385,7 @@ class Workload:
         self.side.storage.import_volume(handle, GIB)
         name = self.side.attach(handle, node, {"inlineVolumeSpec": spec})
         yield self._until(f"attach {handle}", "VolumeAttachment", name, "status.attached", True)
-        self.side.keep("VolumeAttachment", name, "while it is attached")
+        self.side.save_state("VolumeAttachment", name, "while it is attached")
         self.side.delete("VolumeAttachment", name)
         yield Goal(f"detach {handle}", lambda: not self.side.get("VolumeAttachment", name))
 
@@ -398,7 +411,10 @@ class Workload:
         annotations: Json = {}
         if self.random.random() < 0.5:
             prefix = f"{kind.lower().removeprefix('volume')}.storage.kubernetes.io/deletion-secret"
-            annotations = {f"{prefix}-{key}": it for key, it in side.secret(side.vault, "imported-deletion").items()}
+            annotations = {
+                f"{prefix}-{key}": value
+                for key, value in side.secret(side.secret_namespace, "imported-deletion").items()
+            }
         self.snapshots.append(Snapshot(kind, name, policy == "Retain"))
         side.create(f"{kind}Content", content, {"annotations": annotations}, spec=spec)
         side.create(kind, name, spec={"source": {f"{key}ContentName": content}})
@@ -419,8 +435,8 @@ class Workload:
         return snapshot
 
     def _release(self) -> None:
-        for it in (*self.volumes, *self.snapshots):
-            it.is_busy = False
+        for item in (*self.volumes, *self.snapshots):
+            item.is_busy = False
 
     def _name(self, prefix: str) -> str:
         self.count += 1
