@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness.loop_devices import backing_file, backing_files
 from harness.processes import Argument, Failure
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -133,7 +134,7 @@ def is_in_use(device: Path) -> bool:
 
 def loop_devices(word: str) -> dict[Path, str]:
     """Returns a map from loop device to backing file name, for the file names that contain `word`."""
-    names = {Path("/dev", entry.name): _backing_file(entry.name) for entry in Path("/sys/block").glob("loop*")}
+    names = {device: Path(file).name for device, file in backing_files().items()}
     return {device: name for device, name in names.items() if word in name}
 
 
@@ -146,7 +147,7 @@ def detach_all(word: str, seconds: float = 20) -> None:
         for device in devices:
             # Check the backing file again while the device is open, because no other process can reuse an open device.
             with suppress(OSError), open(device, "rb", buffering=0) as opened:
-                if word in _backing_file(device.name):
+                if word in Path(backing_file(device)).name:
                     fcntl.ioctl(opened, LOOP_CLR_FD)
                     if time.monotonic() > start + 2 and is_in_use(device):
                         _thaw_unmounted(device)
@@ -182,13 +183,6 @@ def _thaw_unmounted(device: Path) -> None:
     with tempfile.TemporaryDirectory() as point:
         script = f"mount {device} {point} && fsfreeze --unfreeze {point}"
         subprocess.run(["unshare", "--mount", "sh", "-c", script], capture_output=True, check=False)
-
-
-def _backing_file(device: str) -> str:
-    try:
-        return Path("/sys/block", device, "loop/backing_file").read_text().strip().rpartition("/")[2]
-    except OSError:
-        return ""
 
 
 def _check(result: int, action: str) -> None:

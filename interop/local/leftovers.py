@@ -7,6 +7,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from harness.loop_devices import backing_files
+
 
 def remove(folder: Path) -> list[str]:
     """Returns what was left. What the test has just killed or detached gets a moment to go."""
@@ -43,9 +45,4 @@ def mounts(folder: Path) -> list[str]:
 
 
 def loop_devices(folder: Path) -> list[str]:
-    found = []
-    for device in Path("/sys/block").glob("loop*"):
-        with suppress(OSError):
-            if (device / "loop/backing_file").read_text().startswith(f"{folder}/"):
-                found.append(f"/dev/{device.name}")
-    return found
+    return [str(device) for device, file in backing_files().items() if file.startswith(f"{folder}/")]
