@@ -8,13 +8,14 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import TypeVar
 
 from harness.node_sidecars import LIVENESSPROBE, REGISTRAR
+from harness.runner import ComparisonResult
 from node_sidecars.flags import Flags
 from node_sidecars.history import RECOVERY, Action, Step, World, first_step, next_step
 from node_sidecars.network import Network
@@ -31,15 +32,6 @@ MAX_SETTLING_SECONDS = 30
 SIGHTINGS = 3
 
 T = TypeVar("T")
-
-
-@dataclass
-class Result:
-    seed: int
-    history: list[str] = field(default_factory=list[str])
-    # The rows of the intended differences that have occurred
-    rows: set[str] = field(default_factory=set[str])
-    problems: list[str] = field(default_factory=list[str])
 
 
 class Side:
@@ -60,7 +52,7 @@ class Side:
 class Comparison:
     def __init__(self, seed: int, binaries: Path, fork_server: Path, logs: Path) -> None:
         """`binaries` has the directories `upstream` and `ours`."""
-        self.random, self.binaries, self.logs, self.result = Random(seed), binaries, logs, Result(seed)
+        self.random, self.binaries, self.logs, self.result = Random(seed), binaries, logs, ComparisonResult(seed)
         flags = {REGISTRAR: Flags.of_registrar(self.random), LIVENESSPROBE: Flags.of_livenessprobe(self.random)}
         self.setup = Setup(flags, self.random.choice(list(Network)), self.random.random() < 0.5, fork_server)
         self.started_at = self.active_at = time.monotonic()
@@ -69,7 +61,7 @@ class Comparison:
         # The latest view of the upstream registrar
         self.upstream_registrar = View(STOPPED)
 
-    def run(self) -> Result:
+    def run(self) -> ComparisonResult:
         for name, flags in self.setup.flags.items():
             self.result.history.append(" ".join([name, f"--csi-address={flags.scheme}SOCKET", *flags.arguments]))
         version = "1.36" if self.setup.kubelet_retries else "1.35"

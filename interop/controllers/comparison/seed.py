@@ -21,6 +21,7 @@ from controllers.comparison.record import Recorder
 from controllers.comparison.rules import explain
 from controllers.comparison.side import Side
 from controllers.comparison.workload import Action, Goal, Workload
+from harness.runner import ComparisonResult
 
 # The timeout in seconds for one round, which is a batch of concurrent actions
 ROUND_LIMIT = 120
@@ -40,13 +41,7 @@ class Stuck(Exception):
 
 
 @dataclass
-class Result:
-    seed: int
-    # The report's lines about the driver's behaviour, the sidecars' flags, and the actions of each round
-    history: list[str] = field(default_factory=list[str])
-    problems: list[str] = field(default_factory=list[str])
-    # The intended differences that occurred, as the titles of their rows in docs/explanation/upstream.md
-    rows: set[str] = field(default_factory=set[str])
+class Result(ComparisonResult):
     # The number of distinct requests that our controllers sent for each CSI method
     calls: dict[str, int] = field(default_factory=dict[str, int])
     # The description of each injected failure, and who has recovered from it: "upstream", "ours", both or neither
