@@ -19,7 +19,7 @@ const UNKNOWN: &str = "?";
 const MAX_PROBLEMS: usize = 10;
 
 /// The maximum number of characters in one problem or warning that `csi-identity status` prints
-/// below its table. The limit is high, because the cause is at the end of each sentence.
+/// below its table.
 const MAX_LINE_CHARS: usize = 480;
 
 /// Writes a table with one row for each driver, followed by the problems and warnings of all
@@ -216,12 +216,17 @@ fn format_count(count: Option<usize>) -> String {
     count.map_or_else(|| UNKNOWN.to_owned(), |count| count.to_string())
 }
 
-/// Cuts a text after [`MAX_LINE_CHARS`] characters, and marks the cut with `...`.
+/// Shortens a text to [`MAX_LINE_CHARS`] characters, and marks the cut with ` ... `. The middle is
+/// removed, because an error has its subject at the start, and its cause at the end.
 fn truncate_line(text: &str) -> String {
-    match text.char_indices().nth(MAX_LINE_CHARS) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text.to_owned(),
+    let chars: Vec<char> = text.chars().collect();
+    if chars.len() <= MAX_LINE_CHARS {
+        return text.to_owned();
     }
+    let tail_length = MAX_LINE_CHARS / 4;
+    let head = String::from_iter(&chars[..MAX_LINE_CHARS - tail_length]);
+    let tail = String::from_iter(&chars[chars.len() - tail_length..]);
+    format!("{head} ... {tail}")
 }
 
 /// Writes rows as a table with aligned columns, and escapes the control characters in each cell.

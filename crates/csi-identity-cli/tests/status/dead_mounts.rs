@@ -55,3 +55,16 @@ fn a_back_off_does_not_hide_a_failed_restart() {
         cluster.run_status("").assert_exit(code, &[]);
     }
 }
+
+#[test]
+fn a_long_error_keeps_its_cause_and_the_remedy() {
+    let message = format!("failed to generate container {}: {DEAD}", "f".repeat(500));
+    let state = json!({"waiting": {"reason": "CreateContainerError", "message": message}});
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    cluster.add_bound_pvc("data");
+    cluster.add_pod("data", Some("a"))["status"] =
+        json!({"phase": "Running", "containerStatuses": [{"name": "app", "state": state}]});
+    cluster.add_event("web", ["Warning", "Failed", &message], EARLIER);
+    let problem = ["of pod shop/web", " ... ", "not connected", "recreate the pod"];
+    cluster.run_status("").assert_exit(1, &problem);
+}
