@@ -6,8 +6,10 @@ The test is skipped until `interop/disks/run --release d5bd879` has built the re
 import pytest
 
 from disks.container import Version
+from harness import build
 
-RELEASES = {commit: Version.released(commit) for commit in ("d5bd879", "e495c4f", "fb71e54")}
+# Earlier releases have no pools.
+RELEASES = {commit: Version.released(commit) for commit in build.releases_since("d5bd879")}
 
 
 @pytest.mark.skipif(

@@ -169,7 +169,7 @@ def test_random_updates_after_a_snapshot_do_not_cut_an_image_into_single_pages(n
             os.pwrite(file.fileno(), b"x" * 8192, offset)
             os.fdatasync(file.fileno())
     status = linux.run("xfs_io", "-r", "-c", "stat", disk.path / f"volumes/{volume.name}.img")
-    assert int(re.search(r"nextents = (\d+)", status)[1]) < len(pages) // 4
+    assert int(re.findall(r"nextents = (\d+)", status)[0]) < len(pages) // 4
 
 
 def test_a_refusal_explains_how_its_numbers_differ_from_df(node):

@@ -118,6 +118,11 @@ def tutorial_driver(name: str, change_manifest: Callable[[str], str] = str) -> P
     return NEWCOMER / "target/debug" / name
 
 
+def releases_since(first: str) -> list[str]:
+    """Returns the released commit `first`, and all later released commits."""
+    return RELEASES[RELEASES.index(first) :]
+
+
 def releases() -> None:
     """Builds the csi-driver-loop of each release."""
     for release in RELEASES:
