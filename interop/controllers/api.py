@@ -97,7 +97,7 @@ class Api:
         media_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
         content = None if body is None else json.dumps(body).encode()
         connection = getattr(self._local, "connection", None)
-        # The API server may have closed an idle connection, so a failure on a reused connection is retried once.
+        # Retry once if a reused connection fails, because the API server may have closed it while it was idle.
         may_be_closed = connection is not None
         connection = connection or http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS, timeout=70)
         self._local.connection = None

@@ -39,7 +39,8 @@ def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
     }
     for kind in world.view.kinds:
         for item in world.view.all(kind):
-            # A terminating object is a problem, except for a PV, which Kubernetes keeps as long as its PVC exists.
+            # Report each object that is still terminating. Only a PV may be terminating, because Kubernetes keeps a
+            # deleted PV as long as its PVC exists.
             if reason := checks[kind](item) if is_live(item) or kind == PV else "is not deleted":
                 yield Problem("convergence", f"{kind} {reason}: {describe(kind, item)}", (short_name(name(item)),))
     for missing in wanted.keys() - set(map(name, world.view.all(ATTACHMENT))):
@@ -50,7 +51,7 @@ def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
 def _pvc(world: World, pvc: Json) -> str:
     if phase(pvc) == "Pending":
         return "is not bound"
-    # If the PV is missing, a user has force-deleted it, and no controller can repair the PVC.
+    # Accept a bound PVC without a PV. A user has force-deleted that PV, and no controller can repair the PVC.
     if not (pv := world.view.get(PV, pvc["spec"]["volumeName"])):
         return ""
     if not (disk := world.storage.disks.get(handle(pv))):
@@ -68,7 +69,8 @@ def _pv(world: World, pv: Json) -> str:
     pvc = world.view.get(PVC, claim["name"])
     if pvc and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
         return ""
-    # A retained PV may outlive its PVC while another PV has the same disk. The operator keeps it to protect the disk.
+    # Report a PV whose PVC is gone, unless the PV has the policy Retain and shares its disk with another PV. The
+    # simulated operator keeps such a PV on purpose, so that the disk is not deleted.
     return "" if is_live(pv) and is_retained(pv) and world.view.other_pvs_of_disk(pv) else "outlives its PVC"
 
 
@@ -79,7 +81,8 @@ def _attachment(world: World, attachment: Json, wanted: tuple[Json, str] | None)
         return "is not attached"
     pv, node = wanted
     disk, machines = world.storage.disks.get(handle(pv)), world.nodes[node].machines
-    # After a node's machine is replaced, the attacher needs ListVolumes to notice that the disk is no longer attached.
+    # Skip the check if the node's machine was replaced and the driver does not list attachments. The attacher then
+    # cannot notice that the new machine lacks the disk.
     if len(machines) > 1 and not world.plan.lists_attachments:
         return ""
     return "" if disk and machines[-1] in disk.nodes else f"is not attached to {machines[-1]} in the storage"

@@ -130,7 +130,8 @@ class Faults:
         settings, seconds = {"WebhookDelay": self.rng.choice([1, 4, 12])}, self.rng.choice([2, 5, 10])
         for replica in self.world.replicas.values():
             self._inject_temporarily(replica, "a slow webhook", settings, seconds)
-            # A write that starts just before the fault ends is still delayed, so record a longer disturbance.
+            # Record that the fault lasts longer by the webhook's delay, because the webhook still delays an API write
+            # that starts just before the fault ends.
             self.world.history.disturb(replica.name).ended = time.monotonic() + seconds + settings["WebhookDelay"]
 
     def driver_timeouts(self, replica: Replica) -> None:
@@ -241,8 +242,8 @@ class Faults:
             time.sleep(TIMEOUT + 0.5)
             raise DriverError("DEADLINE_EXCEEDED", "no response from the node")
         try:
-            # Inject no final error into a create call whose disk or snapshot already exists. A final error tells the
-            # caller that nothing was created.
+            # Inject no final error, such as INTERNAL, into a create call whose disk or snapshot already exists. Such an
+            # error would wrongly tell the caller that nothing was created.
             return self._apply_with_faults(
                 replica, call, carry_out, may_fail_finally=not (exists and "name" in request)
             )

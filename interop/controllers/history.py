@@ -20,7 +20,7 @@ INVARIANTS = [
     "leaks",
     "handover",
 ]
-# The fault-free seconds that a replica gets to notice changes and finish its pending work
+# How many seconds without faults a replica gets to notice changes and finish its pending work
 CATCH_UP_TIME = 12
 
 

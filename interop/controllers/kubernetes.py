@@ -66,7 +66,8 @@ class Kubernetes:
                 and not self._can_copy(source["kind"], source["name"])
             ):
                 self._remove(PVC, pvc, "its source is gone")
-            # After a VolumeSnapshot is force-deleted, the snapshot-controller leaves its finalizer on the source PVC.
+            # Find the PVCs that unfinished snapshots still need. Any other PVC may lose the snapshot-controller's
+            # finalizer, which stays behind after a VolumeSnapshot is force-deleted.
             sources = [
                 snapshot["spec"]["source"]["persistentVolumeClaimName"]
                 for snapshot in view.all(SNAPSHOT)
@@ -143,7 +144,8 @@ class Kubernetes:
         for attachment, (pv, node) in wanted.items():
             if time.monotonic() < self.recreation_times.get(attachment, 0):
                 continue
-            # A ReadWriteOnce volume must be detached from its previous node before it is attached to another node.
+            # Attach the volume only if it has no VolumeAttachment on any node, because its access mode is
+            # ReadWriteOnce.
             if names.isdisjoint(self.world.attachment_name(handle(pv), node_name) for node_name in self.world.nodes):
                 self.world.history.note(
                     f"user    create {ATTACHMENT} {short_name(attachment)} of {handle(pv)} on {node}"

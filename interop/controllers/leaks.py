@@ -102,15 +102,16 @@ def _excuse_disk(world: World, disk: Disk) -> str:
         for call in calls
         for at in _stop_times(world, call, "provisioner")
     )
-    # A replica that cannot renew its Lease stops working, even if no other replica takes the Lease.
+    # Also count the provisioner as stopped if its warning about this disk says that it "was not active". That happens
+    # while a provisioner cannot renew its Lease.
     has_stopped |= world.is_central and _is_reported(world, disk.name, "was not active")
-    # If a PVC is rescheduled, it can get a second local disk on its new node.
+    # Check whether the disk's PVC got a PV with another disk, which happens if the PVC is rescheduled to another node.
     has_other_disk = any(f"pvc-{pvc_uid(lifecycle.object)}" == disk.name for lifecycle in world.view.lifecycles(PV))
     if (has_stopped or has_other_disk) and _is_reported(world, disk.name):
         return REPORTED_DISK
     if world.plan.layout is Layout.NODE_AGENTS:
         return ""
-    # Only the process that sent the last CreateVolume for this disk is responsible for cleaning it up.
+    # Find the last CreateVolume for this disk, because only the process that sent that call has to clean the disk up.
     same = [call for call in calls if preferred_zone(call) == preferred_zone(first)]
     last = [call for call in same if world.is_central or call.replica == first.replica][-1]
     return FORGOTTEN_DISK if _is_interrupted(world, last, _exit_times(world, last, "provisioner")) else ""
@@ -124,11 +125,13 @@ def _excuse_attachment(world: World, disk: Disk, machine: str, attachment: str) 
         and call.applied
         and (call.request["volume_id"], call.request["node_id"]) == (disk.id, machine)
     )
-    # The attacher stopped waiting when the call ended, when it timed out, or when the driver was killed.
+    # Find the time at which the attacher stopped waiting for the call: at its response, at its timeout, or when the
+    # test killed the driver.
     kills = [at for at in world.replicas[call.replica].driver_kills if at > call.began]
     end = min(call.ended or call.deadline, call.deadline, *kills)
     lifecycles = [lifecycle for lifecycle in world.view.lifecycles(ATTACHMENT) if name(lifecycle.object) == attachment]
-    # Removing the finalizer is how an operator tells the attacher not to detach.
+    # Tolerate the leak if an operator has removed the VolumeAttachment's finalizer, because the attacher must then not
+    # detach the disk.
     if any(lifecycle.forced for lifecycle in lifecycles):
         return FORCED_ATTACHMENT
     tolerance = world.history.tolerance(end)

@@ -13,7 +13,8 @@ from harness.cluster import WORK
 from harness.control_plane import is_ready
 
 ANNOUNCED, CUT = WORK / "outage-announced", WORK / "outage-cut"
-# The seconds between the announcement and the outage, in which unaffected seeds switch to the first API server
+# How many seconds in advance the test announces an etcd outage of the second API server. Seeds that do not test this
+# outage use the time to switch to the first API server.
 NOTICE = 3
 
 

@@ -78,7 +78,8 @@ class Plan:
     # The mean seconds between two operations, and between two faults
     operation_interval: float
     fault_interval: float
-    # These four faults continue after the other faults have ended. The controllers must converge despite them.
+    # The next four fields enable faults that last until the end of the seed. The controllers must finish their work
+    # despite these faults.
     loses_etcd: bool
     stays_slow: bool
     stays_unready: bool

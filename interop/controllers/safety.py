@@ -130,8 +130,8 @@ def _user_of_disk(world: World, call: Call, id: str) -> str:
         pvc = world.api.get(PVC, claim["name"])
         if handle(pv) == id and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
             return f"{PVC} {claim['name']}"
-    # The storage refuses to delete an attached disk. The attempt is a violation only if the provisioner has had enough
-    # time to see the VolumeAttachment.
+    # Look for VolumeAttachments of the disk. An attempt to delete an attached disk is a violation only if the
+    # provisioner has had enough time to see such a VolumeAttachment.
     names = {world.attachment_name(id, world.node_of(machine).name) for machine in set(disk.nodes)}
     for lifecycle in (lifecycle for lifecycle in world.view.lifecycles(ATTACHMENT) if name(lifecycle.object) in names):
         is_known = world.history.caught_up_at(call.replica, lifecycle.began) < time.monotonic()

@@ -13,7 +13,7 @@ from harness.processes import Failure
 PVC, PV, ATTACHMENT = "PersistentVolumeClaim", "PersistentVolume", "VolumeAttachment"
 SNAPSHOT, CONTENT = "VolumeSnapshot", "VolumeSnapshotContent"
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
-# With this annotation, the PV binder hands a PVC to the provisioner.
+# The annotation with which Kubernetes asks a provisioner to create a volume for a PVC
 PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 # The object fields that appear in the test's history, as a map from a label to the field's path
 SHOWN = {

@@ -186,7 +186,8 @@ class Workload:
         try:
             world.create(PV, name(pv), metadata, spec=spec)
         except ApiError:
-            # A provisioner with a stale cache has recreated the PV first. The test's unused new disk is not a leak.
+            # The test could not create its PV, because a provisioner has recreated the old PV first. Record that the
+            # disk which the test made for its PV is not a leak.
             world.kept_disks.update({new.id} - {old.id})
             raise
         world.kept_disks.update({old.id} - {new.id})
@@ -200,7 +201,8 @@ class Workload:
         # Usually stop the pod too. A pod that keeps running gets a new VolumeAttachment.
         if self.rng.random() < 0.7:
             self.pods.pop(field(pv, "spec", "claimRef", "uid"), None)
-        # Forget the mount: deleting a VolumeAttachment requests a detach, so that detach is not a violation.
+        # Record that no pod has the disk mounted. Otherwise the safety check would report the detach that the deletion
+        # of this VolumeAttachment requests.
         self.world.mounts.pop(name(attachment), None)
         self._force_delete(ATTACHMENT, attachment)
 
@@ -265,7 +267,8 @@ class Workload:
             self.world.lost_snapshots.add(storage.snapshots.pop(snapshot.id).name)
 
     def lose_attachment(self) -> None:
-        # The attacher needs ListVolumes to notice that the storage has detached a disk.
+        # Run this operation only if the driver lists attachments. Otherwise the attacher cannot notice that the storage
+        # has detached a disk.
         self._require(self.world.plan.lists_attachments)
         with self.world.storage.lock:
             disk = self._choose([disk for disk in self.world.storage.disks.values() if disk.nodes])

@@ -18,7 +18,8 @@ from disks.model import Image, Violation
 from disks.waiting import DEFAULT_TIMEOUT, soon
 from disks.workload import Workload
 
-# GetCapacity may withhold this many bytes, plus one percent of the disk, for file system metadata.
+# GetCapacity may report this many bytes less than are free, plus one percent of the disk. The driver keeps that space
+# for file system metadata.
 MARGIN = 4 * MIB
 
 

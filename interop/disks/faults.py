@@ -36,7 +36,8 @@ class Faults:
     def end_all(self) -> None:
         """Removes the cause of each fault, and checks that the driver recovers."""
         self.history.add("all faults end")
-        # Restore the working disks first. Pods on a failed disk may wait for a volume that is frozen on another disk.
+        # Repair the mounts of working disks before those of failed disks. A pod on a failed disk may be blocked by a
+        # frozen volume on a working disk.
         for pool_mount in sorted(self.layout.removable(), key=lambda pool_mount: pool_mount.storage.disk.is_dead):
             self._restore_disk(pool_mount)
         for disk in list(self.layout.overcommitted):
@@ -88,14 +89,15 @@ class Faults:
         if not disk.is_dead:
             self._note(f"a foreign file fills {disk.name}")
             self.layout.overcommitted.add(disk)
-            # The disk may be too full even for an empty file.
+            # Ignore a failure, because the disk may already be too full even for an empty file.
             with suppress(OSError):
                 disk.occupy(FOREIGN_FILE, 0)
 
     def mount_old_copy(self) -> None:
         if pool_mount := self._healthy_mount():
             now = pool_mount.storage.changes
-            # Use only a copy in which every pool is outdated, because the driver may accept an up-to-date copy.
+            # Choose a backup of the disk that is outdated for every pool. The driver must refuse such a backup, but may
+            # accept a backup that is up to date.
             if old := [
                 copy for copy in self.copies[pool_mount.storage] if all(copy.changes[key] < now[key] for key in now)
             ]:

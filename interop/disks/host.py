@@ -39,7 +39,8 @@ class Host:
         self.version = Version.under_test()
         self.client = Client(PLUGIN / "csi.sock", KUBELET)
         self.process: subprocess.Popen[bytes] | None = None
-        # A unique part of each volume's name. It identifies this test's loop devices, which no namespace isolates.
+        # A random text that is part of each volume's name. All tests on the machine see the same loop devices, and this
+        # test recognizes its own devices by that text.
         self.mark = f"{os.environ['DISKS_MARK']}-{os.urandom(2).hex()}-{os.urandom(2).hex()}"
         self.disks: list[Disk] = []
         self._groups: list[int] = []

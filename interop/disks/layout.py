@@ -28,8 +28,8 @@ class PoolMount:
     storage: Storage
     # The disk and directory that are actually mounted here, or None if nothing is mounted
     mounted: Storage | None = None
-    # Whether an empty disk is temporarily mounted here. The driver would accept new volumes on that disk, but the test
-    # creates none, because it could not track them.
+    # Whether an empty disk is temporarily mounted here instead of the right disk. The test creates no volumes
+    # meanwhile.
     has_blank_disk: bool = False
 
     def mount(self, storage: Storage | None) -> None:
@@ -74,8 +74,8 @@ class Layout:
                 if self.has_fstab:
                     self.host.add_to_fstab(at, self.fs)
             for name, path in pools.items():
-                # Create the pool's directory if it is not a mount point. Except for the default pool, the driver then
-                # also requires the subdirectory `volumes`.
+                # Create the pool's directory by hand, unless the pool is at the root of its own disk. For a pool other
+                # than `default`, the driver also expects the subdirectory `volumes` there.
                 if path or kind == "root":
                     (ROOT / at / path / ("" if name == "default" else "volumes")).mkdir(parents=True, exist_ok=True)
         for disk in self.host.disks:

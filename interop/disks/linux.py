@@ -145,7 +145,8 @@ def detach_all(word: str, seconds: float = 20) -> None:
         if time.monotonic() > start + seconds:
             raise Failure(f"cannot detach {devices}")
         for device in devices:
-            # Check the backing file again while the device is open, because no other process can reuse an open device.
+            # Open the device and check its backing file again, in case another process has reused the device meanwhile.
+            # While the device is open, its backing file cannot change.
             with suppress(OSError), open(device, "rb", buffering=0) as opened:
                 if word in Path(backing_file(device)).name:
                     fcntl.ioctl(opened, LOOP_CLR_FD)

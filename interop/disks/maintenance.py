@@ -37,7 +37,8 @@ class Operator:
         self.actions: list[Callable[[], None]] = [
             action for action in actions for _ in range(random.choice([0, 1, 1, 3]))
         ]
-        # Replace disks more often if all pools are on the root disk, because most disk faults affect only other disks.
+        # `replace_disk` moves pools to a new disk. Choose it more often if all pools start on the root disk, because
+        # the test can unmount or break only other disks.
         self.actions += [self.replace_disk] * (1 if self.layout.removable() else 4)
         BACKUPS.mkdir()
 
@@ -120,8 +121,8 @@ class Operator:
             if not is_drained:
                 self._follow_advice(copied)
         self.checks.check_recovery()
-        # Create a volume in each pool, so that the old disk becomes outdated. Until then, the driver
-        # accepts either disk.
+        # Create a volume in each pool on the new disk. That makes the old disk outdated, so the driver has to refuse
+        # the old disk from now on.
         for pool in pool_mount.pools:
             probe = self.workload.create(self.host.volume(pool, size=MIB, fs=None))
             self.checks.finish_tasks()
@@ -212,7 +213,7 @@ class Operator:
         self.faults.end_all()
 
     def _remove_pools(self, pool_mount: PoolMount) -> None:
-        """Deletes the pools' old files, as `mv` does after copying them. The driver may get list calls meanwhile."""
+        """Deletes the pools' files one by one from their old disk, as `mv` does after it has copied them."""
         for path in pool_mount.pools.values():
             directory = ROOT / pool_mount.at / path
             entries = sorted(entry for entry in directory.iterdir() if entry.name != BALLAST)

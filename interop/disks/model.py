@@ -26,8 +26,8 @@ INVARIANTS = {
 }
 SECTOR, PAGE, PAGE_DISTANCE = 512, 4096, 128 << 10
 
-# Identifies a part of a volume's data. The number is the index of a 1 MiB chunk. The flag is true for the pages of that
-# chunk that a scattered write changes (see `pages`), and false for the rest of the chunk.
+# Identifies a part of a volume's data. Each 1 MiB chunk has two parts: a fixed set of scattered 4 KiB pages, and the
+# rest. The number is the chunk's index, and the flag is true for the scattered pages.
 Part = tuple[int, bool]
 Versions = dict[Part, frozenset[int]]
 

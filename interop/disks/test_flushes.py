@@ -23,7 +23,8 @@ def test_a_commit_in_a_volume_costs_about_twice_the_flushes(node, fs):
         rounds = [[flushes_per_commit(disk, file, mode) for file in files] for _ in range(3)]
         directory, volume = map(statistics.median, zip(*rounds, strict=True))
         print(f"{fs} pool, {mode}: {directory:.1f} flushes in a directory, {volume:.1f} in a volume")
-        # With less than one flush, a power cut could lose a commit.
+        # Each fdatasync in the volume must flush the disk at least once, or a power cut could lose the data. The upper
+        # limit checks the manual's claim of about twice as many flushes as in a plain directory.
         assert 1 <= volume <= 2.5 * directory
 
 
@@ -37,6 +38,7 @@ def flushes_per_commit(disk, file, mode):
         for _ in range(COMMITS):
             log.write(b"x" * PAGE)
             os.fdatasync(log.fileno())
-            # The disk is in memory. Commits within one clock tick would share the update of the image's time.
+            # Pause, because this disk in memory is unrealistically fast. Several writes within one clock tick would
+            # update the image file's modification time only once, and so need fewer flushes.
             time.sleep(0.01)
     return (flushes() - before) / COMMITS

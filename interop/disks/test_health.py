@@ -22,8 +22,8 @@ def test_a_dead_disk_is_noticed(node, fs, has_pod):
     volume = node.create("slow", fs=None)
     if has_pod:
         node.client.mount(volume)
-    # Flush the journal with a freeze. Otherwise a later journal write would reveal the failure without the
-    # driver's check.
+    # Freeze the file system once, to write its journal now. A later journal write would make the kernel notice the
+    # failed disk, but this test is about the driver's own check.
     linux.run("fsfreeze", "--freeze", disk.path)
     linux.thaw(disk.path)
     disk.die(silently=True)

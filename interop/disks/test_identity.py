@@ -154,8 +154,8 @@ def test_an_unreadable_image_does_not_count_as_deleted(node):
     disk = node.add_disk("mnt/usb", "btrfs")
     node.start()
     volume = node.create("slow", source=node.run_pod(node.create("slow"), "data"), thin=True)
-    # Simulate a disk failure in the middle of DeleteVolume. The kernel's cache still shows the metadata
-    # file as deleted.
+    # Leave the files as DeleteVolume does if the disk fails in the middle of the call: the image is renamed, and its
+    # metadata file is deleted.
     node.shell(f"cd mnt/usb/volumes; mv {volume.name}.img .{volume.name}.img.deleted; rm {volume.name}.json")
     disk.die()
     node.shell("sync --file-system mnt/usb || true")

@@ -323,7 +323,8 @@ def test_the_larger_clone_of_an_empty_thin_volume_stays_writable(node):
     node.start()
     clone = node.create(size=32 << 20, source=node.create(size=24 << 20, thin=True))
     root = node.client.mount(clone).parent
-    # Without the flag ITABLE_ZEROED, the kernel makes the file system read-only a few seconds after the mount.
+    # Check that ext4 has marked its inode table as initialized (ITABLE_ZEROED). Otherwise the kernel would make this
+    # file system read-only a few seconds after the mount.
     device = linux.run("findmnt", "--noheadings", "--output=SOURCE", root).strip()
     assert "ITABLE_ZEROED" in linux.run("dumpe2fs", device).partition("Group 0:")[2].splitlines()[0]
     (root / "file").write_text("text")

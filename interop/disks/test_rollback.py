@@ -8,7 +8,7 @@ import pytest
 from disks.container import Version
 from harness import build
 
-# Earlier releases have no pools.
+# The releases to roll back to. The test needs pools, which d5bd879 was the first release to have.
 RELEASES = {commit: Version.released(commit) for commit in build.releases_since("d5bd879")}
 
 

@@ -45,7 +45,8 @@ def test_new_volumes_leave_the_space_that_a_snapshot_makes_necessary(node, fs, r
     node.take_snapshot(volume)
     linux.sync(disk.path)
     if rival == "many at once":
-        # Mount options make a race more likely, because the driver tests them before it allocates each volume.
+        # Give the volumes a mount option, to make a race between the CreateVolume calls more likely. The driver needs
+        # time to validate the option before it allocates space.
         claims = [node.volume("a", size=16 * MIB, mount_options=("noatime",)) for _ in range(8)]
         assert set(together(node.client.create, claims)) == {"OK", "RESOURCE_EXHAUSTED"}
     else:
@@ -88,7 +89,8 @@ def test_a_full_copy_on_xfs_takes_no_more_space_than_its_data(node):
     volume = node.create(size=128 * MIB, fs=None)
     overwrite(node.client.mount(volume), 33 * MIB)
     node.client.unmount(volume)
-    # Leave too little space for the reservation that a reflink needs, so that the snapshot must be a full copy.
+    # Fill most of the pool, so that the snapshot must be a full copy. A reflink would need more space, because the
+    # driver then reserves space for overwriting the whole volume.
     node.create(size=node.client.capacity() - 100 * MIB, fs=None)
     node.take_snapshot(volume)
     [snapshot] = (disk.path / "snapshots").glob("*.img")
@@ -195,7 +197,8 @@ def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in
     node.client.unmount(volume)
     spare = disk.path / "spare-space"
     refusal = node.refusal(volume)
-    # The mount may succeed. Whether the journal replay needs new blocks depends on when the disk became full.
+    # Accept both a successful mount and an error that names the remedy. The mount fails only if replaying the volume's
+    # journal needs new blocks on the full disk.
     assert not refusal or "/mnt/disk/spare-space` on the node" in refusal
     spare.unlink()
     node.client.unmount(volume)
@@ -205,7 +208,8 @@ def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in
         file.unlink()
 
     def has_spare_space():
-        # XFS frees deleted files in the background, and discards their blocks only at the sync after that.
+        # Sync, so that XFS returns the blocks of deleted files to the pool's disk. XFS frees them in the background,
+        # and discards them at the next sync.
         linux.run("sync", "--file-system", root)
         return spare.exists()
 

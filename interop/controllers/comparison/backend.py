@@ -77,7 +77,8 @@ class Backend(Storage):
                     size = self._round_up(request["volume_id"])
                     return {"capacity_bytes": size, "node_expansion_required": traits.expands_on_node}
                 case "ListVolumes":
-                    # Always return two pages, so that the sidecar's requests do not depend on the number of volumes.
+                    # Split each list into exactly two pages. The sidecar then sends the same requests for any number of
+                    # volumes.
                     is_first = "starting_token" not in request
                     entries = [
                         entry

@@ -36,8 +36,8 @@ def storage_class(random: Random, traits: Traits, secret_namespace: str, nodes: 
         if random.random() >= (share / 2 if purpose == "secret" else share):
             continue
         suffixes = ["", "-${pvc.name}", "-${pvc.namespace}.${pvc.name}", f"-${{pvc.annotations['{TEAM}']}}"]
-        # The test must create the Secret before CreateVolume. With immediate binding, the test learns the PV's name too
-        # late for that, so the provisioner's Secret cannot use `${pv.name}`.
+        # Use `${pv.name}` in the name of the provisioner's Secret only with WaitForFirstConsumer. With immediate
+        # binding, the provisioner would read that Secret before the test knows the PV's name and can create the Secret.
         if waits or purpose not in ("secret", "provisioner-secret"):
             suffixes.append("-${pv.name}")
         keys = [f"{RESERVED}{purpose}-name", f"{RESERVED}{purpose}-namespace"]
@@ -54,7 +54,7 @@ def storage_class(random: Random, traits: Traits, secret_namespace: str, nodes: 
     }
     if traits.has_topology and random.random() < 0.5:
         terms = [topology_term(random, node) for node in random.sample(nodes, 2)]
-        # The API server rejects duplicate terms in `allowedTopologies`.
+        # Compare the two random terms, because the API server rejects duplicate terms in `allowedTopologies`.
         first, second = (
             {expression["key"]: set(expression["values"]) for expression in term["matchLabelExpressions"]}
             for term in terms
@@ -87,8 +87,8 @@ def snapshot_class(random: Random, secret_namespace: str, is_group: bool) -> dic
         ("group-snapshotter", "group-snapshotter-get") if is_group else ("snapshotter", "snapshotter-list")
     )
     parameters = plain_parameters(random)
-    # Secret names do not use a VolumeGroupSnapshot's name as a template, because the snapshot-controller cannot resolve
-    # that template for the member snapshots.
+    # Put the snapshot's name into the Secret's name only for single snapshots. The snapshot-controller cannot resolve
+    # such a placeholder for the members of a group snapshot.
     suffixes = {creation: "" if is_group else "-${volumesnapshot.name}", lookup: f"-${{{kind}content.name}}"}
     for purpose, suffix in suffixes.items():
         if random.random() < 0.6:

@@ -54,7 +54,7 @@ class Incident:
         self.description = f"{type(operation).__name__}, {change}, {cause}" + ", restart" * has_restart
 
     def prepare(self) -> Action:
-        # A VolumeAttributesClass can be missing from the start. The setup needs the Secret, so `fail` deletes it later.
+        # Do not create the VolumeAttributesClass if its absence has to make the operation fail.
         if self._missing_kind == ATTRIBUTES_CLASS:
             self.operation.withheld.append(ATTRIBUTES_CLASS)
         for kind in ("Secret", "StorageClass", *self.operation.other_classes):
@@ -113,7 +113,8 @@ def incident_rounds(seed: int, traits: Traits, side: Side, publishes_capacity: b
 
     plans = [(choose_operations(), None), (choose_operations(), random.choice([SIGKILL, SIGTERM]))]
     if publishes_capacity:
-        # GetCapacity fails in a separate round. A new volume refreshes the capacity, which would hide a missing retry.
+        # Test failures of GetCapacity first, without other operations. Each new volume makes the provisioner call
+        # GetCapacity again, which would hide that it does not retry the failed call.
         plans.insert(0, ([operations.PublishCapacity] * 2, None))
     for round_number, (kinds, restart) in enumerate(plans, 1):
         chosen = [kind(side, f"incident{round_number}{number}", random) for number, kind in enumerate(kinds)]

@@ -76,7 +76,7 @@ class Operation(ABC):
         self.withhold("StorageClass")
 
     def withhold(self, kind: str) -> None:
-        """Deletes the operation's Secret or class of this kind, until `provide_withheld` creates it again."""
+        """Makes the operation fail by deleting an object that it needs, such as its Secret or StorageClass."""
         self.withheld.append(kind)
         self.side.delete(kind, self.class_name)
 
@@ -198,7 +198,7 @@ class Restore(Clone):
 
 class DeleteVolume(Operation):
     method, capability = "DeleteVolume", "CREATE_DELETE_VOLUME"
-    # Our provisioner and external-provisioner both call DeleteVolume even if the Secret is missing.
+    # No missing object makes a deletion fail, because the provisioners call DeleteVolume even without the Secret.
     dependencies = ()
     is_retained = False
 
@@ -311,7 +311,7 @@ class Modify(Operation):
         return [*super().changes(), self.name_other_class, self.name_no_class]
 
     def has_reported_error(self) -> object:
-        # The upstream resizer emits no warning for a missing Secret.
+        # Detect the upstream resizer's failure from the PVC's status, because it emits no warning for a missing Secret.
         return self._field("status.modifyVolumeStatus") if self.side.is_upstream else super().has_reported_error()
 
     def name_other_class(self) -> None:

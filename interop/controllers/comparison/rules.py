@@ -59,7 +59,8 @@ def is_saved_volume_handle(difference: Difference, _: Traits) -> bool:
     )
     if is_annotation and difference.path[-1] in ("csi-identity/publish-secret", "csi-identity/attachment-uid"):
         return True
-    # The normalized name of a VolumeAttachment contains its volume handle.
+    # Accept our annotation `volume-handle` only if its value is right. The test has put the right handle into the name
+    # under which it compares the VolumeAttachment.
     return (
         is_annotation
         and difference.path[-1].endswith("/volume-handle")

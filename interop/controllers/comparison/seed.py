@@ -32,7 +32,8 @@ NOTICE_TIME = 3
 # The seconds that the controllers get to recover from an injected failure. This allows for a restart and a
 # Lease expiry.
 RECOVERY_LIMIT = 60
-# How often an upstream sidecar may exit. On a busy machine, it exits if GetPluginInfo takes over a second.
+# How many restarts of an upstream sidecar the test tolerates. On a busy machine, the sidecar exits if GetPluginInfo
+# takes over a second.
 UPSTREAM_RESTARTS = 5
 
 
@@ -143,8 +144,8 @@ class Comparison:
             upstream_open, ours_open = (
                 [goal for goal in goals if not goal.is_reached()] for goals in (upstream_goals, our_goals)
             )
-            # Always wait for one more retry. A goal such as "no volume exists" can hold before the retry, and then be
-            # false for a moment.
+            # Wait a few seconds even if our controllers seem to be finished, because their next retry can still change
+            # the result, for example by creating a volume.
             if not ours_open and time.monotonic() > start + (SETTLE_TIME if upstream_open else NOTICE_TIME):
                 return
 

@@ -15,7 +15,7 @@ from controllers.comparison.mirror import Mirror
 from controllers.sidecars import Pod
 from harness.cluster import WORK
 
-# These flags speed up the test. The upstream sidecars throttle their API requests, and often retry after stale reads.
+# These flags speed up the test: they raise the sidecars' API rate limit, and shorten the pauses between retries.
 COMMON_FLAGS = ["--kube-api-qps=500", "--kube-api-burst=500", "--retry-interval-start=200ms", "--retry-interval-max=2s"]
 UNITS = {"": 1} | {unit: 1000 ** (power + 1) for power, unit in enumerate("kMGT")}
 UNITS |= {f"{unit}i": 1024 ** (power + 1) for power, unit in enumerate("KMGT")}

@@ -32,7 +32,7 @@ class Goal:
     is_reached: Callable[[], object]
 
 
-# A generator that changes objects and yields each state to wait for. It yields nothing if no object suits the action.
+# A user's action, as a generator. It changes Kubernetes objects, and yields each state that the test has to wait for.
 Action = Iterator[Goal]
 
 
@@ -171,7 +171,8 @@ class Workload:
         csi = self._csi_source(volume.handle)
         if random.random() < 0.6:
             csi["controllerExpandSecretRef"] = side.secret(side.secret_namespace, "imported-expand")
-        # A provisioner deletes the PV only if it has this annotation. DeleteVolume then gets the StorageClass's Secret.
+        # Add `provisioned-by` unless the volume has to be kept. This annotation names the provisioner that deletes the
+        # PV.
         annotations = {} if volume.is_retained else {"pv.kubernetes.io/provisioned-by": side.driver_name}
         parameters = self.storage_classes[volume.storage_class]["parameters"]
         if any("pvc.annotations" in value for value in parameters.values()):
