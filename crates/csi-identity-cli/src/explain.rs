@@ -35,7 +35,7 @@ pub(crate) struct ExplainCommand {
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: OutputFormat,
-    /// Assume that all services are on this socket, and report a declared service that is missing
+    /// Report each service that GetPluginCapabilities declares, but the endpoint does not serve
     #[arg(long)]
     one_socket: bool,
 }

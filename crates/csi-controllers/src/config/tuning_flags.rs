@@ -212,7 +212,7 @@ settings! {
         kube_api_capacity_burst: NonZeroU32,
     }
     Attacher {
-        /// Set the timeout of the attacher's calls [default: --timeout, or 15s]
+        /// Set the timeout of the attacher's calls [default: --timeout if set, else 15s]
         #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         attach_timeout: Option<Duration>,
         /// Work on this many VolumeAttachments at once [default: --worker-threads]
@@ -237,7 +237,7 @@ settings! {
         handle_volume_inuse_error: bool,
     }
     Snapshotter {
-        /// Set the timeout of the snapshotter's calls [default: --timeout, or 1m]
+        /// Set the timeout of the snapshotter's calls [default: --timeout if set, else 1m]
         #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
         snapshot_timeout: Option<Duration>,
         /// Work on this many snapshots at once [default: --worker-threads]

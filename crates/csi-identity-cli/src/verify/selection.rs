@@ -17,7 +17,7 @@ pub(super) struct RuleSelection {
     /// Check only these rules, such as CSI-ID-243; with --volumes, add :CASE to run only one test case of a rule
     #[arg(long, value_name = "RULE[:CASE],...", value_delimiter = ',', value_parser = parse_selector)]
     pub(super) only: Vec<String>,
-    /// Leave out these rules or cases, to accept their findings
+    /// Skip these rules, or only some cases of a rule
     ///
     /// A finding shows its case, such as CSI-ID-243:running-pod. The cases raw-block, snapshot, clone
     /// and inline can also be given alone, for all rules.
