@@ -77,7 +77,8 @@ class Gateway:
     def _see_lease(self, writer: str, lease: Json) -> None:
         name, version = lease["metadata"]["name"], int(lease["metadata"]["resourceVersion"])
         role = name.split("-")[1] if name.startswith("external-") else "provisioner"
-        # A new `holderIdentity` belongs to the replica that first writes it into a Lease.
+        # Find out which replica holds the Lease. The test assumes that the first replica to write a `holderIdentity`
+        # writes its own identity.
         holder = self._replicas.setdefault(field(lease, "spec", "holderIdentity") or "", writer)
         if version > self._versions.get(role, 0):
             self._versions[role] = version

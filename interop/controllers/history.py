@@ -43,12 +43,13 @@ class Disturbance:
 
 @dataclass
 class History:
-    # The log of events. Each entry has the time, the text, and whether every report shows it, regardless of the object.
+    # The log of events, as (time, text, is_general). A report about one object shows only the general events, and the
+    # events that mention this object.
     lines: list[tuple[float, str, bool]] = field(default_factory=list)
     disturbances: list[Disturbance] = field(default_factory=list)
     violations: list[Problem] = field(default_factory=list)
-    # The periods in which the test got no CPU time. They delay recorded timestamps and the simulated
-    # driver's responses.
+    # The periods in which the test process got no CPU time. During such a period, the simulated driver responds late,
+    # and the test records events late.
     stalls: list[Disturbance] = field(default_factory=list)
 
     def record_stalls(self) -> NoReturn:
@@ -60,7 +61,10 @@ class History:
                 self.note(f"stall   the machine has not run the test for {after - before:.1f} s", is_general=True)
 
     def tolerance(self, at: float) -> float:
-        """Returns by how many seconds a timestamp near `at` can be late, including any stalls of the test process."""
+        """Returns the possible error, in seconds, of the times that the test has recorded around the time `at`.
+
+        The error is larger if the test process got no CPU time then.
+        """
         return 2 + sum(stall.ended - stall.began for stall in self.stalls if stall.began - 10 < at < stall.ended + 10)
 
     def note(self, text: str, *, is_general: bool = False) -> None:

@@ -84,8 +84,8 @@ def _is_unused(world: World, disk: Disk) -> bool:
         return False
     if disk.host and world.node_of(disk.host).is_dead:
         return False
-    # The disk of a pending PVC is not a leak, because the next CreateVolume returns it. The exception is a local disk
-    # whose PVC no longer selects the disk's node.
+    # Look for a pending PVC that waits for this disk. The disk is then no leak, because the next CreateVolume returns
+    # it. For a local disk, the PVC must also still select the disk's node.
     for pvc in world.view.all(PVC):
         if f"pvc-{uid(pvc)}" == disk.name and phase(pvc) == "Pending":
             return world.plan.has_local_disks and selected_node(pvc) != disk.topology[ZONE]

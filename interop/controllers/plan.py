@@ -95,12 +95,16 @@ class Plan:
 
     @classmethod
     def of(cls, seed: int, *, upstream: bool = False) -> "Plan":
-        """Returns the plan of a seed. With `upstream`, sidecars replace our agent, which upstream does not have."""
+        """Returns the random deployment, operations and faults that a seed chooses.
+
+        With `upstream`, the plan only uses deployments that the upstream sidecars support.
+        """
         rng = random.Random(f"plan {seed}")
         [layout] = rng.choices(list(Layout), [2, 3, 3, 1, 1])
         if upstream:
             layout = Layout.NODE_SIDECARS if layout.is_on_nodes else Layout.SIDECARS
-        # Each seed disables some operations, so that long sequences of the remaining operations become likely.
+        # Disable a random subset of the operations. The remaining operations then run more often, which makes rare
+        # sequences of them more likely.
         operations = {
             name: weight * rng.choice([1, 1, 2] if name in ESSENTIAL_OPERATIONS else [0, 0, 1, 3])
             for name, weight in OPERATIONS.items()

@@ -108,8 +108,8 @@ def _target(call: Call) -> str:
 def _is_cleanup_retry(world: World, call: Call, end_of_term: float) -> bool:
     """Returns whether `call` is a former leader's CreateVolume for a deleted PVC, which is allowed without the Lease.
 
-    The former leader retries to learn whether its first call created a disk. That first call may not have reached the
-    driver, so this function does not look for it.
+    A former leader repeats a CreateVolume whose result it has not received, to find out whether it must clean up a
+    disk.
     """
     return call.method == "CreateVolume" and any(
         f"pvc-{uid(lifecycle.object)}" == call.request["name"]

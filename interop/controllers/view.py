@@ -157,7 +157,7 @@ def handle(pv: Json) -> str:
 def pvc_uid(pv: Json) -> str:
     """Returns the UID in a PV's `claimRef`, or an empty string.
 
-    Kubernetes clears this UID if the PV has the policy Retain and its PVC was bound to another PV.
+    The UID is missing if Kubernetes has unbound a retained PV, because the PVC was bound to another PV.
     """
     return pv["spec"]["claimRef"].get("uid", "")
 

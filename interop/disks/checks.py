@@ -75,7 +75,8 @@ class Checks:
         self._eventually("recovery", self._pool_faults)
         self.check_safety()
         overcommitted = [image for image in self.workload.volumes() if image.storage.disk in self.layout.overcommitted]
-        # Unmount the volumes that may have run out of disk space. They can have write errors that no pod has seen yet.
+        # Stop the pods whose volumes may have run out of disk space. These volumes may be broken until they are mounted
+        # again, even if their pods have not seen an error yet.
         self.end_pods([image for image in overcommitted if image.volume.thin or image.needs_blocks])
         for pool_mount in self.layout.pool_mounts:
             with suppress(CallError):
@@ -145,7 +146,7 @@ class Checks:
     def _pool_faults(self) -> str | None:
         self.restart_exited_driver()
         states = self.host.states()
-        # Accept the pool state "full" if the disk really is almost full, because volumes may use all its capacity.
+        # Find the pools whose disk has less than 8 MiB free. The driver is allowed to report these pools as "full".
         full = {pool for pool in self.host.pools if self.layout.mount_of(pool).storage.disk.free() < 8 * MIB}
         faults = {pool for pool, state in states.items() if state != "ready" and not (state == "full" and pool in full)}
         return f"the pools are {states}" if faults or states.keys() != self.host.pools.keys() else None

@@ -76,8 +76,8 @@ class Disk:
     def die(self, *, silently: bool = False) -> None:
         """Makes all reads and writes fail until `reconnect`. Unsynced data is lost.
 
-        Unless `silently` is set, this method also shuts an ext4 down, as the kernel does when a device is removed.
-        Otherwise ext4 would mistake a block beyond the shrunken device for a lack of memory, and could retry forever.
+        Unless `silently` is set, this method also shuts an ext4 file system down, as the kernel does when a disk is
+        unplugged. Without the shutdown, ext4 could retry a failed write forever.
         """
         if self.is_dead:
             return

@@ -11,8 +11,8 @@ from disks.host import KEEP_FREE, ROOT, Host
 from disks.linux import MIB
 from disks.model import Storage
 
-# The size of a disk. XFS needs at least 300 MiB, so a filler file (`BALLAST`) takes most of the space, and a few writes
-# can fill the rest.
+# The size of each simulated disk. It cannot be much smaller, because XFS needs at least 300 MiB. To test full disks
+# quickly, the test occupies most of this space with a filler file.
 DISK_SIZE = 512 * MIB
 BALLAST, FOREIGN_FILE = "ballast", "foreign"
 

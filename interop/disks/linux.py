@@ -180,7 +180,10 @@ def can_grow_mounted_ext4() -> bool:
 
 
 def _thaw_unmounted(device: Path) -> None:
-    """Mounts a device temporarily to thaw its file system. A frozen file system keeps an unmounted device in use."""
+    """Thaws a file system that was unmounted while it was frozen, by mounting it again for a moment.
+
+    Until the file system is thawed, the kernel does not release its device.
+    """
     with tempfile.TemporaryDirectory() as point:
         script = f"mount {device} {point} && fsfreeze --unfreeze {point}"
         subprocess.run(["unshare", "--mount", "sh", "-c", script], capture_output=True, check=False)

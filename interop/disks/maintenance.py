@@ -160,7 +160,8 @@ class Operator:
                 for _ in self._copy_slowly(backup, file):
                     self._let_users_work()
                     self._make_space(image.storage.disk, image)
-                # Restore the modification time, as backup tools do. Otherwise the driver waits 30 s for more writes.
+                # Restore the file's old modification time, as backup tools do. If the time were recent, the driver
+                # would assume that the restore is still running, and wait 30 s.
                 os.utime(file, ns=(backup.stat().st_atime_ns, backup.stat().st_mtime_ns))
             self._log(f"the image of {image.name} is restored")
         linux.sync(file.parent)
@@ -201,7 +202,8 @@ class Operator:
     def reset_kubelet(self) -> None:
         """Reboots the node and deletes the kubelet's directory, as `kubeadm reset` does.
 
-        The driver loses its record of the disks, so the test mounts a disk late only if /etc/fstab lists it.
+        That directory contains the driver's list of known disks. Without the list, the driver waits for an unmounted
+        disk only if /etc/fstab names the disk. The test therefore mounts all other disks before the driver starts.
         """
         self.faults.end_all()
         self.faults.reboot()
@@ -229,7 +231,8 @@ class Operator:
     def _copy_slowly(self, source: Path, target: Path) -> Iterator[None]:
         """Copies a file, and yields once at a random offset, so that the caller can act on the incomplete copy.
 
-        Like real backup tools, it may set the final size before the pause, or close the file and resume later.
+        To imitate different backup tools, it randomly gives the target its final size at the start, or closes the
+        target while it yields.
         """
         data = source.read_bytes()
         middle = self.random.randrange(len(data))
@@ -249,7 +252,8 @@ class Operator:
     def _follow_advice(self, copied: dict[Image, Versions]) -> None:
         """Restarts the pods of copied volumes, and runs `confirm-disk` if an error of the driver advises that.
 
-        The pods must read their newest data. Only after `confirm-disk` may they read the older data in `copied`.
+        Each restarted pod must read the data that it wrote last. The older data in `copied` is acceptable only if the
+        operator has accepted the outdated disk with `confirm-disk`.
         """
         self._stop_pods(copied)
         for image in copied:

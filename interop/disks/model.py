@@ -26,8 +26,8 @@ INVARIANTS = {
 }
 SECTOR, PAGE, PAGE_DISTANCE = 512, 4096, 128 << 10
 
-# Identifies a part of a volume's data. Each 1 MiB chunk has two parts: a fixed set of scattered 4 KiB pages, and the
-# rest. The number is the chunk's index, and the flag is true for the scattered pages.
+# A part of a volume's data, as (index of a 1 MiB chunk, is_scattered). A pod overwrites either a whole chunk, or only a
+# few scattered pages in the chunk, as a database does. So the test tracks these pages separately.
 Part = tuple[int, bool]
 Versions = dict[Part, frozenset[int]]
 
@@ -107,8 +107,8 @@ class Storage:
     directory: str
     # Counts the successful creations, deletions and writes in each pool. The key is the pool's path below `directory`.
     changes: dict[str, int]
-    # Whether images were copied here by hand. `cp` turns the preallocated, unwritten blocks of thick
-    # volumes into holes.
+    # Whether the operator has copied the image files to this disk with `cp`. The copies are sparse files, so thick
+    # volumes have lost their preallocated blocks.
     is_copy: bool = False
 
     def path(self) -> Path:
@@ -120,13 +120,14 @@ class Image:
     """The expected state of a volume or snapshot, from the first attempt to create it until its deletion."""
 
     object: Volume | Snapshot
-    # The volume itself or, for a snapshot, the settings of the source volume when the snapshot was requested
+    # The volume's settings, such as its size. For a snapshot, these are the settings that its source volume had when
+    # the snapshot was requested.
     volume: Volume
     storage: Storage
     pool_path: str
     content: Content = field(default_factory=Content)
-    # The largest size ever requested. A clone needs this size, because even a failed expansion may have
-    # grown the image.
+    # The largest size that was ever requested for this volume. The test requests this size for a clone, because even a
+    # failed expansion may have grown the source.
     largest_size: int = 0
     exists: bool = False
     # An ID that a volume has in common with its clones, snapshots and restores, which may share disk blocks
@@ -138,7 +139,8 @@ class Image:
     has_pod: bool = False
     # Whether the pod has had an I/O error, so that the volume must be unmounted before it is used again
     is_broken: bool = False
-    # Whether writes may have needed new disk blocks since the volume was staged, for example after a snapshot
+    # Whether this volume has had shared or unallocated blocks since it was staged, for example after a snapshot.
+    # Writing to such blocks can fail on a full disk.
     needs_blocks: bool = False
 
     @property

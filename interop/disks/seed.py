@@ -69,8 +69,8 @@ def main(seed: int, ignored: Collection[str]) -> int:
     """Runs one seed and prints its result. After a failure, it also prints the history and the driver's last logs."""
     linux.isolate()
     fs, history = FILE_SYSTEMS[seed % len(FILE_SYSTEMS)], History(ignored)
-    # The layout, workload and faults have separate random generators, so that extra draws in one do not
-    # shift the others.
+    # The layout, the workload and the faults each get their own random generator. A code change in one of them then
+    # does not change the random choices of the others.
     layout = Layout(RUN / f"seed-{seed}.log", Random(f"layout {seed}"), fs, has_fstab=seed % 2 == 0)
     host, workload = layout.host, Workload(layout, history, Random(f"workload {seed}"))
     result = "passed"

@@ -89,8 +89,8 @@ def test_a_journal_is_not_replayed_against_multi_mount_protection(node, disk):
     image = disk.path / f"volumes/{volume.name}.img"
     linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ommp,^metadata_csum", image)
     features, mmp_block, needs_recovery, fsck_is_running = 1024 + 0x60, 1024 + 0x168, 4, 0xE24D4D50
-    # Make the image look as if another host were running fsck on it. Write the bytes directly, because the ext4 tools
-    # would wait for the multi-mount protection.
+    # Make the image look as if another host were running fsck on it, by editing ext4's block for multi-mount
+    # protection. The test writes the bytes itself, because the ext4 tools would be slow here.
     with image.open("r+b") as file:
         head = file.read(4096)
         os.pwrite(file.fileno(), bytes([head[features] | needs_recovery]), features)

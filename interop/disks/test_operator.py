@@ -323,8 +323,8 @@ def test_the_larger_clone_of_an_empty_thin_volume_stays_writable(node):
     node.start()
     clone = node.create(size=32 << 20, source=node.create(size=24 << 20, thin=True))
     root = node.client.mount(clone).parent
-    # Check that ext4 has marked its inode table as initialized (ITABLE_ZEROED). Otherwise the kernel would make this
-    # file system read-only a few seconds after the mount.
+    # Check that the inode table is already initialized (ITABLE_ZEROED). In such a grown clone, the kernel's own
+    # initialization would fail a few seconds after the mount, and make the file system read-only.
     device = linux.run("findmnt", "--noheadings", "--output=SOURCE", root).strip()
     assert "ITABLE_ZEROED" in linux.run("dumpe2fs", device).partition("Group 0:")[2].splitlines()[0]
     (root / "file").write_text("text")

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-# The default timeout in seconds. It allows for a busy CPU, and for the driver's 10 s interval between disk
-# measurements.
+# The default timeout in seconds. It is long, because the CPU may be busy, and the driver measures its disks only every
+# 10 s.
 DEFAULT_TIMEOUT = 30
 
 

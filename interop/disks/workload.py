@@ -81,7 +81,7 @@ class Workload:
     def collect(self, seconds: float) -> bool:
         """Waits up to `seconds` for the running operations, and returns whether all have returned.
 
-        A write to a frozen volume blocks until the volume is thawed.
+        An operation can take longer, for example a write to a volume that is frozen for a snapshot.
         """
         _, running = futures.wait([task.future for task in self.tasks.values() if task.future], seconds)
         for image, task in list(self.tasks.items()):
@@ -240,7 +240,8 @@ class Workload:
     def _add(self, image: Image, source: Image | None, description: str, call: Callable[[], object]) -> None:
         self.history.add(f"new {image.name}: {description}" + (f", from {source.name}" if source else ""))
         if source:
-            # The copy may contain any data that the source has between now and the end of the create call.
+            # Register the new clone or snapshot with its source. If a pod writes to the source during the create call,
+            # the test then accepts both the old and the new data in the copy.
             source.copies.append(image)
             image.family = source.family
             image.content.versions = dict(source.content.versions)

@@ -22,7 +22,7 @@ CREATION_TIME = {"seconds": 10**9, "nanos": 123456789}
 class Backend(Storage):
     """A simulated storage system that also supports group snapshots.
 
-    Each new ID contains the name from the CSI request, so that the IDs of two runs can be compared.
+    The ID of each disk or snapshot is derived from its name, so that it is the same in both compared runs.
     """
 
     def __init__(self, traits: Traits) -> None:
@@ -51,7 +51,7 @@ class Backend(Storage):
     def contents(self) -> Json:
         """Returns the current disks, with their sizes, attributes and attachments, and the current snapshots.
 
-        The comparison counts identical requests once, so only this state reveals a missing second attach.
+        The test compares this state between the run with our controllers and the run with the upstream sidecars.
         """
         with self.lock:
             disks = {id: [disk.size, dict(disk.attributes), sorted(disk.nodes)] for id, disk in self.disks.items()}
@@ -116,8 +116,8 @@ class Backend(Storage):
         if id not in self.groups:
             raise DriverError("NOT_FOUND", f"no group {id}")
         group = {"group_snapshot_id": id, "ready_to_use": self._is_ready(id), "creation_time": CREATION_TIME}
-        # Report member snapshots as ready immediately. With the upstream sidecars, an unready member never becomes
-        # ready, and blocks the deletion of its PVC.
+        # Report the snapshots of a group as ready immediately. The upstream sidecars never check them again, so they
+        # would otherwise stay unready, and block the deletion of their PVCs.
         return {"group_snapshot": group | {"snapshots": [self._describe(member) for member in self.groups[id]]}}
 
     def _describe(self, id: str) -> Json:

@@ -102,7 +102,8 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
     if traits.can("GET_CAPACITY") and random.random() < 0.8:
         provisioner += ["--enable-capacity", "--capacity-ownerref-level=-1", *some("--capacity-for-immediate-binding")]
         provisioner += ["--kube-api-capacity-qps=200", "--kube-api-capacity-burst=200"]
-        # Poll rarely, because a periodic GetCapacity would hide that the provisioner does not retry a failed call.
+        # Turn the periodic GetCapacity calls practically off. Otherwise the test could not tell whether the provisioner
+        # retries a failed call.
         provisioner.append("--capacity-poll-interval=1h")
     flags = {
         "provisioner": provisioner,

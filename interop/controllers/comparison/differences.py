@@ -32,7 +32,8 @@ class Difference:
     path: tuple[str, ...]
     upstream: Any
     ours: Any
-    # The entire request or object that has the field. This is upstream's version, unless upstream has none.
+    # The entire request or object that contains the differing field. It comes from the run with the upstream sidecars,
+    # or from our run if only our run has it.
     whole: Json = field(compare=False)
     # The description of the incident (an injected failure) that involved the object, or an empty string
     incident: str = ""
@@ -74,7 +75,7 @@ def pair_up(upstream: list[Json], ours: list[Json]) -> Iterator[tuple[Json | Non
 
 
 def distance(first: Json, second: Json) -> int:
-    """Scores how much two requests differ. Top-level strings weigh most, because they are names and IDs."""
+    """Returns a number that grows with the differences between two requests. Different names and IDs count most."""
     return sum(100 if len(path) == 1 and isinstance(value, str) else 1 for path, value, _ in fields(first, second))
 
 

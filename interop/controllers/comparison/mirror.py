@@ -27,8 +27,8 @@ class AllNamespaces(Api):
 class Mirror:
     """A cache of Kubernetes objects and events, which watches keep up to date.
 
-    Objects are grouped by owner. The owner is the object's namespace or, for a cluster-scoped object, the driver's name
-    up to the first dot.
+    Several test runs share the cluster, so the cache groups the objects by the run that owns them. The owner's name is
+    the object's namespace. For a cluster-scoped object, it is the driver's name up to the first dot.
     """
 
     def __init__(self) -> None:

@@ -27,7 +27,7 @@ class Operation(ABC):
     method: str
     # The controller capability that the driver needs
     capability: str
-    # The kinds of objects without which the controller cannot make the call
+    # The kinds of objects that the controller needs for the CSI call
     dependencies: tuple[str, ...] = ("Secret",)
     # The kinds of classes, such as VolumeSnapshotClass, that the operation needs in addition to its StorageClass
     other_classes: tuple[str, ...] = ()

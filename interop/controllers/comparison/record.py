@@ -18,7 +18,8 @@ VOLATILE = ["managedFields", "generation"]
 # conditions, and upstream builds `matchExpressions` from a Go map.
 UNORDERED = ["finalizers", "conditions", "matchExpressions"]
 GENERATED = re.compile(r"(?<![0-9a-f])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{10,64})(?![0-9a-f])")
-# Matches timestamps since 2020, which differ between runs. The driver's fixed timestamps from 2001 are still compared.
+# Matches timestamps since 2020. The comparison ignores them, because they differ between runs. The simulated driver
+# returns fixed timestamps from 2001, which do not match this pattern and are therefore compared.
 RECENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.]+Z")
 RECENT_NANOSECONDS = 1_577_836_800 * 10**9
 # Matches the start time and the random number that precede the driver's name in a provisioner's identity.

@@ -79,7 +79,7 @@ class Workload:
     def prepare(self) -> None:
         """Creates the namespaces, nodes and classes.
 
-        Call it before the sidecars start, to avoid stale caches.
+        Call it before the sidecars start, so that their caches contain these objects from the beginning.
         """
         side, random = self.side, self.random
         side.create("Namespace", side.name)
