@@ -80,9 +80,10 @@ class Api:
         return self._unless_missing("DELETE", self.path(kind, name))
 
     def watch(self, kind: str, version: str = "", containing: str = "") -> Iterator[Json]:
-        """Yields the watch events whose JSON has the text `containing`, and all bookmark and error events.
+        """Watches a kind, and yields each event whose JSON contains the string given in `containing`.
 
-        The watch runs until the API server ends it. Without a resource version, it begins with the existing objects.
+        Bookmark and error events are always yielded. The watch starts at the resourceVersion `version`, or with the
+        existing objects if `version` is empty. It runs until the API server ends it.
         """
         path = f"{self.path(kind)}?watch=true&allowWatchBookmarks=true&resourceVersion={version}"
         with closing(http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS)) as connection:
@@ -97,7 +98,6 @@ class Api:
         media_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
         content = None if body is None else json.dumps(body).encode()
         connection = getattr(self._local, "connection", None)
-        # Retry once if a reused connection fails, because the API server may have closed it while it was idle.
         may_be_closed = connection is not None
         connection = connection or http.client.HTTPSConnection("127.0.0.1", self.port, context=TLS, timeout=70)
         self._local.connection = None
@@ -107,6 +107,8 @@ class Api:
             text = response.read().decode()
         except (ConnectionError, ssl.SSLError):
             connection.close()
+            # Retry once with a new connection, because the API server may have closed the reused connection while it
+            # was idle.
             if may_be_closed:
                 return self.request(method, path, body)
             raise

@@ -39,8 +39,8 @@ def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
     }
     for kind in world.view.kinds:
         for item in world.view.all(kind):
-            # Report each object that is still terminating. Only a PV may be terminating, because Kubernetes keeps a
-            # deleted PV as long as its PVC exists.
+            # Report a terminating object as "is not deleted". A terminating PV gets the normal check instead, because
+            # Kubernetes keeps a deleted PV as long as its PVC exists.
             if reason := checks[kind](item) if is_live(item) or kind == PV else "is not deleted":
                 yield Problem("convergence", f"{kind} {reason}: {describe(kind, item)}", (short_name(name(item)),))
     for missing in wanted.keys() - set(map(name, world.view.all(ATTACHMENT))):
@@ -69,8 +69,8 @@ def _pv(world: World, pv: Json) -> str:
     pvc = world.view.get(PVC, claim["name"])
     if pvc and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
         return ""
-    # Report a PV whose PVC is gone, unless the PV has the policy Retain and shares its disk with another PV. The
-    # simulated operator keeps such a PV on purpose, so that the disk is not deleted.
+    # The PV no longer has a PVC. That is correct only if the PV has the policy Retain and shares its disk with another
+    # PV. The simulated administrator keeps such a PV on purpose, so that the disk is not deleted.
     return "" if is_live(pv) and is_retained(pv) and world.view.other_pvs_of_disk(pv) else "outlives its PVC"
 
 

@@ -21,7 +21,7 @@ CAPABILITIES += ["CREATE_DELETE_SNAPSHOT", "LIST_SNAPSHOTS", "GET_CAPACITY"]
 LISTS_ATTACHMENTS = ["LIST_VOLUMES", "LIST_VOLUMES_PUBLISHED_NODES"]
 
 # A hook that wraps a CSI call. It receives the call, and a function that applies the call to the storage. The hook
-# returns the response or raises a `DriverError`, and may sleep.
+# returns the response or raises a `DriverError`. It can sleep to simulate a slow driver.
 Intercept = Callable[[Call, Callable[[], Json]], Json]
 
 

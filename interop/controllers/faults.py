@@ -27,7 +27,7 @@ GATEWAY_ERRORS = [
 # The gRPC codes after which the caller cannot know whether the call had an effect
 UNKNOWN_OUTCOMES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
 NEEDS_QUOTA = {"CreateVolume", "CreateSnapshot", "ControllerPublishVolume", "ControllerExpandVolume"}
-# Seconds for which a driver stays unready after its replica has handed over all Leases
+# How many more seconds the test keeps a driver unready after the other replica has taken over all Leases
 UNREADY_AFTER_HANDOVER = 10
 # The name prefix of the PVCs that the test creates in a burst, and whose provisioning it makes fail
 BURST = "burst-"
@@ -100,7 +100,7 @@ class Faults:
                 self._end_unreadiness()
 
     def unready_roles(self) -> list[str]:
-        """Returns the controllers, such as "attacher", whose Leases the ready replica still has to take over."""
+        """Returns the controllers, such as "attacher", that have not yet failed over from the unready replica."""
         unready = self.unready
         return [role for role in self.world.roles if unready and self.world.gateway.leader(role) in ("", unready.name)]
 
@@ -130,8 +130,8 @@ class Faults:
         settings, seconds = {"WebhookDelay": self.rng.choice([1, 4, 12])}, self.rng.choice([2, 5, 10])
         for replica in self.world.replicas.values():
             self._inject_temporarily(replica, "a slow webhook", settings, seconds)
-            # Record that the fault lasts longer by the webhook's delay, because the webhook still delays an API write
-            # that starts just before the fault ends.
+            # Add the webhook's delay to the recorded end of the fault, because an API write that starts in the fault's
+            # last moment is still delayed.
             self.world.history.disturb(replica.name).ended = time.monotonic() + seconds + settings["WebhookDelay"]
 
     def driver_timeouts(self, replica: Replica) -> None:
@@ -242,8 +242,8 @@ class Faults:
             time.sleep(TIMEOUT + 0.5)
             raise DriverError("DEADLINE_EXCEEDED", "no response from the node")
         try:
-            # Inject no final error, such as INTERNAL, into a create call whose disk or snapshot already exists. Such an
-            # error would wrongly tell the caller that nothing was created.
+            # Set `may_fail_finally` to false for a create call whose disk or snapshot already exists. A final gRPC
+            # error, such as INTERNAL, would wrongly tell the caller that nothing was created.
             return self._apply_with_faults(
                 replica, call, carry_out, may_fail_finally=not (exists and "name" in request)
             )

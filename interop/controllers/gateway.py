@@ -77,8 +77,8 @@ class Gateway:
     def _see_lease(self, writer: str, lease: Json) -> None:
         name, version = lease["metadata"]["name"], int(lease["metadata"]["resourceVersion"])
         role = name.split("-")[1] if name.startswith("external-") else "provisioner"
-        # Find out which replica holds the Lease. The test assumes that the first replica to write a `holderIdentity`
-        # writes its own identity.
+        # Translate the Lease's `holderIdentity` to a replica's name. A new identity belongs to `writer`, the replica
+        # that sent this update, because a replica acquires a Lease by writing its own identity.
         holder = self._replicas.setdefault(field(lease, "spec", "holderIdentity") or "", writer)
         if version > self._versions.get(role, 0):
             self._versions[role] = version

@@ -43,8 +43,8 @@ class Disturbance:
 
 @dataclass
 class History:
-    # The log of events, as (time, text, is_general). A report about one object shows only the general events, and the
-    # events that mention this object.
+    # The test's log, as (time, text, is_general). A line with `is_general` appears in every report. Any other line
+    # appears only in the reports about an object that the line mentions.
     lines: list[tuple[float, str, bool]] = field(default_factory=list)
     disturbances: list[Disturbance] = field(default_factory=list)
     violations: list[Problem] = field(default_factory=list)
@@ -61,9 +61,9 @@ class History:
                 self.note(f"stall   the machine has not run the test for {after - before:.1f} s", is_general=True)
 
     def tolerance(self, at: float) -> float:
-        """Returns the possible error, in seconds, of the times that the test has recorded around the time `at`.
+        """Returns how many seconds of inaccuracy to allow when comparing timestamps recorded near the time `at`.
 
-        The error is larger if the test process got no CPU time then.
+        The result is 2 s, plus the length of each nearby period in which the test process got no CPU time.
         """
         return 2 + sum(stall.ended - stall.began for stall in self.stalls if stall.began - 10 < at < stall.ended + 10)
 
@@ -86,9 +86,9 @@ class History:
         return start + CATCH_UP_TIME
 
     def format(self, calls: Iterable[Call], subjects: Collection[str] | None = None) -> list[str]:
-        """Returns the events and CSI calls as lines with UTC timestamps, in chronological order.
+        """Returns the test's log and the CSI calls as lines with UTC timestamps, in chronological order.
 
-        With `subjects`, it returns only general events and the lines that mention one of these names or IDs.
+        With `subjects`, it returns only the lines that mention one of these names or IDs, or are marked `is_general`.
         """
         offset = time.time() - time.monotonic()
         return [

@@ -1,4 +1,4 @@
-"""Simulates the scheduler, the attach/detach controller, the kubelets, and an operator who removes stuck objects."""
+"""Simulates the scheduler, the attach/detach controller, the kubelets, and an administrator who cleans up objects."""
 
 import random
 import time
@@ -37,7 +37,8 @@ class Kubernetes:
         self.pods: dict[str, str] = {}
         # Maps the UID of an unneeded VolumeAttachment to the time at which the simulated kubelet finishes unmounting.
         self._unmount_times: dict[str, float] = {}
-        # Maps a removed VolumeAttachment's name to the time from which the attach/detach controller may recreate it.
+        # Maps a deleted VolumeAttachment's name to the earliest time at which the simulated attach/detach controller
+        # recreates the VolumeAttachment.
         self.recreation_times: dict[str, float] = {}
 
     def step(self) -> None:
@@ -55,7 +56,7 @@ class Kubernetes:
         return wanted
 
     def remove_stuck_objects(self) -> None:
-        """Removes the objects that only an operator can clean up, such as a pending clone whose source was deleted."""
+        """Removes the objects that need an administrator's cleanup, such as a pending clone of a deleted PVC."""
         world, view = self.world, self.view
         for pvc in view.all(PVC):
             source = pvc["spec"].get("dataSource")
@@ -66,13 +67,13 @@ class Kubernetes:
                 and not self._can_copy(source["kind"], source["name"])
             ):
                 self._remove(PVC, pvc, "its source is gone")
-            # Find the PVCs that unfinished snapshots still need. Any other PVC may lose the snapshot-controller's
-            # finalizer, which stays behind after a VolumeSnapshot is force-deleted.
             sources = [
                 snapshot["spec"]["source"]["persistentVolumeClaimName"]
                 for snapshot in view.all(SNAPSHOT)
                 if _is_unready(snapshot)
             ]
+            # Remove the snapshot-controller's finalizer from a terminating PVC, unless an unfinished snapshot needs the
+            # PVC. The finalizer stays behind if a VolumeSnapshot is force-deleted.
             if not is_live(pvc) and SOURCE_PROTECTION in finalizers(pvc) and name(pvc) not in sources:
                 others = [finalizer for finalizer in finalizers(pvc) if finalizer != SOURCE_PROTECTION]
                 self._change(PVC, pvc, {"finalizers": others}, "remove the finalizer of the snapshot-controller from")
@@ -144,8 +145,7 @@ class Kubernetes:
         for attachment, (pv, node) in wanted.items():
             if time.monotonic() < self.recreation_times.get(attachment, 0):
                 continue
-            # Attach the volume only if it has no VolumeAttachment on any node, because its access mode is
-            # ReadWriteOnce.
+            # The volume is ReadWriteOnce, so attach it only if no node has a VolumeAttachment for it.
             if names.isdisjoint(self.world.attachment_name(handle(pv), node_name) for node_name in self.world.nodes):
                 self.world.history.note(
                     f"user    create {ATTACHMENT} {short_name(attachment)} of {handle(pv)} on {node}"

@@ -1,8 +1,8 @@
 """Finds leaked disks, snapshots and attachments, and decides whether a controller could have avoided each leak.
 
 The test tolerates a leak only if it has a known cause, such as a leader change or a replaced machine, and the
-controllers have logged it. No log line is needed after an operator has removed a finalizer, or if a replica without
-`--state-dir` exited before it had 12 s without a fault.
+controllers have logged it. No log line is needed after an administrator has removed a finalizer, or if a replica
+without `--state-dir` exited before it had 12 s without a fault.
 """
 
 from collections.abc import Callable, Iterator
@@ -47,7 +47,7 @@ class Leak:
     problem: Problem
     # The reason why the test tolerates this leak, or an empty string if the controllers should have avoided the leak
     excuse: str
-    # Removes the leaked resource from the storage, as an operator would.
+    # Removes the leaked resource from the storage, as an administrator would.
     remove: Callable[[], object]
 
 
@@ -84,8 +84,8 @@ def _is_unused(world: World, disk: Disk) -> bool:
         return False
     if disk.host and world.node_of(disk.host).is_dead:
         return False
-    # Look for a pending PVC that waits for this disk. The disk is then no leak, because the next CreateVolume returns
-    # it. For a local disk, the PVC must also still select the disk's node.
+    # A disk is not leaked while its PVC is pending, because the provisioner's next CreateVolume returns this disk. For
+    # a local disk, this holds only if the PVC still selects the disk's node.
     for pvc in world.view.all(PVC):
         if f"pvc-{uid(pvc)}" == disk.name and phase(pvc) == "Pending":
             return world.plan.has_local_disks and selected_node(pvc) != disk.topology[ZONE]
@@ -102,8 +102,8 @@ def _excuse_disk(world: World, disk: Disk) -> str:
         for call in calls
         for at in _stop_times(world, call, "provisioner")
     )
-    # Also count the provisioner as stopped if its warning about this disk says that it "was not active". That happens
-    # while a provisioner cannot renew its Lease.
+    # A provisioner also stops working while it cannot renew its Lease. The test detects this case from the words "was
+    # not active" in the provisioner's leak warning for this disk.
     has_stopped |= world.is_central and _is_reported(world, disk.name, "was not active")
     # Check whether the disk's PVC got a PV with another disk, which happens if the PVC is rescheduled to another node.
     has_other_disk = any(f"pvc-{pvc_uid(lifecycle.object)}" == disk.name for lifecycle in world.view.lifecycles(PV))
@@ -111,9 +111,10 @@ def _excuse_disk(world: World, disk: Disk) -> str:
         return REPORTED_DISK
     if world.plan.layout is Layout.NODE_AGENTS:
         return ""
-    # Find the last CreateVolume for this disk, because only the process that sent that call has to clean the disk up.
-    same = [call for call in calls if preferred_zone(call) == preferred_zone(first)]
-    last = [call for call in same if world.is_central or call.replica == first.replica][-1]
+    same_zone = [call for call in calls if preferred_zone(call) == preferred_zone(first)]
+    last = [call for call in same_zone if world.is_central or call.replica == first.replica][-1]
+    # Tolerate the leak if the provisioner that sent the `last` CreateVolume for this disk exited before it had time to
+    # delete the disk. No other process is responsible for that cleanup.
     return FORGOTTEN_DISK if _is_interrupted(world, last, _exit_times(world, last, "provisioner")) else ""
 
 
@@ -125,13 +126,13 @@ def _excuse_attachment(world: World, disk: Disk, machine: str, attachment: str) 
         and call.applied
         and (call.request["volume_id"], call.request["node_id"]) == (disk.id, machine)
     )
-    # Find the time at which the attacher stopped waiting for the call: at its response, at its timeout, or when the
-    # test killed the driver.
     kills = [at for at in world.replicas[call.replica].driver_kills if at > call.began]
+    # The attacher stopped waiting for the call when the driver responded, the call timed out, or the test killed the
+    # driver, whichever came first.
     end = min(call.ended or call.deadline, call.deadline, *kills)
     lifecycles = [lifecycle for lifecycle in world.view.lifecycles(ATTACHMENT) if name(lifecycle.object) == attachment]
-    # Tolerate the leak if an operator has removed the VolumeAttachment's finalizer, because the attacher must then not
-    # detach the disk.
+    # Tolerate the leak if an administrator has removed the VolumeAttachment's finalizer. The attacher must then leave
+    # the disk attached, because a pod could still be using the disk.
     if any(lifecycle.forced for lifecycle in lifecycles):
         return FORCED_ATTACHMENT
     tolerance = world.history.tolerance(end)
@@ -164,7 +165,11 @@ def _exit_times(world: World, call: Call, role: str) -> list[float]:
 
 
 def _is_interrupted(world: World, call: Call, stops: list[float]) -> bool:
-    """Returns whether the controller stopped after `call`, before it had enough fault-free time to clean up."""
+    """Returns whether the controller stopped so soon after `call` that it had no time to clean up.
+
+    `stops` has the times at which the controller stopped. Time during an injected fault does not count.
+    """
     limit = world.history.caught_up_at(call.replica, call.ended or call.deadline)
-    # Allow a tolerance, because the driver may record a call shortly after the calling controller has stopped.
+    # Also count a stop shortly before `call.began`. The driver can record a call late, when the controller that sent
+    # the call has already stopped.
     return any(call.began - world.history.tolerance(call.began) < at < limit for at in stops)

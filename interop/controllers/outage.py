@@ -13,8 +13,8 @@ from harness.cluster import WORK
 from harness.control_plane import is_ready
 
 ANNOUNCED, CUT = WORK / "outage-announced", WORK / "outage-cut"
-# How many seconds in advance the test announces an etcd outage of the second API server. Seeds that do not test this
-# outage use the time to switch to the first API server.
+# The seconds between announcing an outage and disconnecting the second API server from etcd. During this time, the
+# concurrent test runs that do not test the outage switch to the first API server.
 NOTICE = 3
 
 
@@ -24,7 +24,7 @@ def request(seed: int) -> None:
 
 
 def usable_servers() -> list[int]:
-    """Returns the ports of the API servers that no announced etcd outage affects."""
+    """Returns the ports of both API servers, or only the first port once the second server's outage is announced."""
     return PORTS[:1] if ANNOUNCED.exists() else PORTS
 
 

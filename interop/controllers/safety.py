@@ -106,10 +106,10 @@ def _target(call: Call) -> str:
 
 
 def _is_cleanup_retry(world: World, call: Call, end_of_term: float) -> bool:
-    """Returns whether `call` is a former leader's CreateVolume for a deleted PVC, which is allowed without the Lease.
+    """Returns whether `call` is a former leader's retry of CreateVolume for a PVC that has been deleted.
 
-    A former leader repeats a CreateVolume whose result it has not received, to find out whether it must clean up a
-    disk.
+    This retry is allowed without the Lease. If the first call got no response, the former leader needs the retry to
+    learn the ID of the disk that it has to delete.
     """
     return call.method == "CreateVolume" and any(
         f"pvc-{uid(lifecycle.object)}" == call.request["name"]
@@ -130,10 +130,10 @@ def _user_of_disk(world: World, call: Call, id: str) -> str:
         pvc = world.api.get(PVC, claim["name"])
         if handle(pv) == id and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
             return f"{PVC} {claim['name']}"
-    # Look for VolumeAttachments of the disk. An attempt to delete an attached disk is a violation only if the
-    # provisioner has had enough time to see such a VolumeAttachment.
     names = {world.attachment_name(id, world.node_of(machine).name) for machine in set(disk.nodes)}
     for lifecycle in (lifecycle for lifecycle in world.view.lifecycles(ATTACHMENT) if name(lifecycle.object) in names):
+        # Deleting an attached disk is a violation only if the provisioner has had enough time to see the disk's
+        # VolumeAttachment.
         is_known = world.history.caught_up_at(call.replica, lifecycle.began) < time.monotonic()
         if is_known and uid(world.api.get(ATTACHMENT, name(lifecycle.object))) == uid(lifecycle.object):
             return f"{ATTACHMENT} {short_name(name(lifecycle.object))}"

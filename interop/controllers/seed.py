@@ -131,8 +131,8 @@ class Seed:
 
     def _wait(self, event: str, find_problems: Callable[[], list[Problem]], limit: float) -> bool:
         self.history.note(f"phase   {event}", is_general=True)
-        # Time spent waiting for Kubernetes' PV binder does not count towards `limit`, because the binder is
-        # not under test.
+        # `elapsed` counts towards `limit`. Time spent waiting for Kubernetes' PV binder goes into `binder_time`
+        # instead, because the binder is not under test.
         elapsed = binder_time = last_problem = 0.0
         while elapsed < last_problem + STABLE_TIME:
             start = time.monotonic()
@@ -226,7 +226,10 @@ def main(number: str, directory_name: str, limit: str, controllers: str, *ignore
 
 
 def _abort(error: threading.ExceptHookArgs) -> None:
-    """Exits the process when a thread raises an exception. After a failed watch, the test would check stale objects."""
+    """Exits the process when any thread raises an exception.
+
+    Otherwise a watch thread could die unnoticed, and the test would continue with a stale cache.
+    """
     traceback.print_exception(error.exc_value)
     os._exit(2)
 

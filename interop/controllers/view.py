@@ -155,9 +155,9 @@ def handle(pv: Json) -> str:
 
 
 def pvc_uid(pv: Json) -> str:
-    """Returns the UID in a PV's `claimRef`, or an empty string.
+    """Returns the UID in a PV's `claimRef`, or an empty string if there is no UID.
 
-    The UID is missing if Kubernetes has unbound a retained PV, because the PVC was bound to another PV.
+    Kubernetes removes the UID from a retained PV when it finds that the PVC is bound to a different PV.
     """
     return pv["spec"]["claimRef"].get("uid", "")
 

@@ -1,4 +1,4 @@
-"""Simulates random actions of users and operators, and failures of nodes and the storage.
+"""Simulates random actions of users and administrators, and failures of nodes and the storage.
 
 Each operation in `plan.OPERATIONS` is a method of `Workload`.
 """
@@ -134,7 +134,8 @@ class Workload:
     def create_snapshot(self) -> None:
         self._require(self.world.has_snapshots and len(self.view.all(SNAPSHOT)) < MAX_SNAPSHOTS)
         pvc = self._pick(PVC, _is_bound)
-        # Reuse the names of deleted VolumeSnapshots, so that the controllers see the same name with a new UID.
+        # Choose an unused name from a small fixed set. The controllers then often see a new VolumeSnapshot with the
+        # name of a deleted VolumeSnapshot.
         free = [
             candidate
             for candidate in (f"backup-{n}" for n in range(MAX_SNAPSHOTS))
@@ -186,8 +187,8 @@ class Workload:
         try:
             world.create(PV, name(pv), metadata, spec=spec)
         except ApiError:
-            # The test could not create its PV, because a provisioner has recreated the old PV first. Record that the
-            # disk which the test made for its PV is not a leak.
+            # A provisioner has recreated the old PV before the test could create the replacement. If the test has made
+            # a new disk for the replacement, that disk has no PV, so exclude it from the leak check.
             world.kept_disks.update({new.id} - {old.id})
             raise
         world.kept_disks.update({old.id} - {new.id})
@@ -201,8 +202,8 @@ class Workload:
         # Usually stop the pod too. A pod that keeps running gets a new VolumeAttachment.
         if self.rng.random() < 0.7:
             self.pods.pop(field(pv, "spec", "claimRef", "uid"), None)
-        # Record that no pod has the disk mounted. Otherwise the safety check would report the detach that the deletion
-        # of this VolumeAttachment requests.
+        # Deleting the VolumeAttachment asks the attacher to detach the disk. Record the disk as unmounted first,
+        # because the test reports the detach of a mounted disk as a violation.
         self.world.mounts.pop(name(attachment), None)
         self._force_delete(ATTACHMENT, attachment)
 
@@ -243,7 +244,7 @@ class Workload:
         world.create(ATTACHMENT, world.attachment_name(disk.id, node), metadata, spec=spec)
 
     def bind_by_hand(self) -> None:
-        """Creates a PV by hand for a pending PVC whose disk already exists, as an impatient operator would."""
+        """Creates a PV by hand for a pending PVC whose disk already exists, as an impatient administrator would."""
         disks = {disk.name: disk for disk in list(self.world.storage.disks.values())}
         taken = {field(pv, "spec", "claimRef", "uid") for pv in self.view.all(PV)} | self.world.deleted
         pvc = self._pick(
@@ -252,7 +253,7 @@ class Workload:
         self._write_pv(disks[f"pvc-{uid(pvc)}"], pvc, {"name": name(pvc), "uid": uid(pvc)})
 
     def import_disk(self) -> None:
-        """Creates a second PV for the disk of a bound PV, as an operator who restores an old PV would."""
+        """Creates a second PV for the disk of a bound PV, as an administrator who restores an old PV would."""
         pvc = self._pick(PVC, lambda pvc: _is_bound(pvc) and uid(pvc) not in self.world.deleted)
         disk = self.world.storage.disks.get(handle(self.view.get(PV, pvc["spec"]["volumeName"])))
         self._write_pv(self._choose([disk] if disk else []), pvc, {"name": "earlier", "uid": "earlier"})
@@ -293,7 +294,7 @@ class Workload:
         self.world.schedule(self.rng.choice([0, self.rng.uniform(0, 5)]), lambda: self.world.register(node))
 
     def lose_node(self) -> None:
-        """Makes a node fail permanently. The scheduler can still select the node until an operator deletes the Node."""
+        """Makes a node fail permanently. The scheduler can select the node until an administrator deletes the Node."""
         self._require(not any(node.is_dead for node in self.world.nodes.values()))
         node = self._choose(self._healthy_nodes())
         self._note(f"{node.name} dies", is_general=True)
@@ -338,7 +339,8 @@ class Workload:
         self.world.create(PV, pv_name, spec=spec)
 
     def _copy(self, source: Json, **spec: str) -> None:
-        # Request a much larger size than the source has, because the source may be expanded before it is copied.
+        # Request a very large size, because the new PVC must be at least as large as its source, and the test can
+        # expand the source before the new PVC is provisioned.
         self.create_pvc(
             dataSource=source, resources={"requests": {"storage": f"{100 * next(self._numbers)}Gi"}}, **spec
         )

@@ -77,8 +77,8 @@ class Backend(Storage):
                     size = self._round_up(request["volume_id"])
                     return {"capacity_bytes": size, "node_expansion_required": traits.expands_on_node}
                 case "ListVolumes":
-                    # Split each list into exactly two pages. The sidecar then sends the same requests for any number of
-                    # volumes.
+                    # Always return two pages, so that the sidecar's ListVolumes requests do not depend on the number of
+                    # volumes. A request without a token asks for the first page.
                     is_first = "starting_token" not in request
                     entries = [
                         entry
@@ -116,8 +116,8 @@ class Backend(Storage):
         if id not in self.groups:
             raise DriverError("NOT_FOUND", f"no group {id}")
         group = {"group_snapshot_id": id, "ready_to_use": self._is_ready(id), "creation_time": CREATION_TIME}
-        # Report the snapshots of a group as ready immediately. The upstream sidecars never check them again, so they
-        # would otherwise stay unready, and block the deletion of their PVCs.
+        # Report the group's member snapshots as ready in the first response, because the upstream sidecars never check
+        # a member again. An unready member would block the deletion of its source PVC forever.
         return {"group_snapshot": group | {"snapshots": [self._describe(member) for member in self.groups[id]]}}
 
     def _describe(self, id: str) -> Json:

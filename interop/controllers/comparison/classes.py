@@ -10,7 +10,8 @@ from controllers.comparison.deployment import RACK, REGION, ZONE, Traits
 RESERVED = "csi.storage.k8s.io/"
 # The PVC annotation that Secret name templates refer to, as `${pvc.annotations['example.com/team']}`
 TEAM = "example.com/team"
-# Maps each StorageClass parameter prefix that refers to a Secret to its deprecated spelling, if it has one.
+# The Secrets that a StorageClass can configure. Each key stands for the parameters `csi.storage.k8s.io/KEY-name` and
+# `csi.storage.k8s.io/KEY-namespace`. The value is the deprecated prefix of these parameters, or None.
 SECRET_KEYS = {
     "secret": None,
     "provisioner-secret": "csiProvisionerSecret",
@@ -27,7 +28,7 @@ MOUNT_OPTIONS = ["noatime", "discard", "uid=1000", 'context="system_u:object_r:c
 
 def storage_class(random: Random, traits: Traits, secret_namespace: str, nodes: list[dict[str, str]]) -> dict[str, Any]:
     """Returns the fields of a random StorageClass. `nodes` has the topology labels of each node."""
-    waits = random.random() < 0.5
+    waits_for_consumer = random.random() < 0.5
     parameters = plain_parameters(random)
     if key := random.choice([None, f"{RESERVED}fstype", f"{RESERVED}fstype", "fstype", "fsType"]):
         parameters[key] = random.choice(["ext4", "xfs", "btrfs", ""])
@@ -36,9 +37,9 @@ def storage_class(random: Random, traits: Traits, secret_namespace: str, nodes: 
         if random.random() >= (share / 2 if purpose == "secret" else share):
             continue
         suffixes = ["", "-${pvc.name}", "-${pvc.namespace}.${pvc.name}", f"-${{pvc.annotations['{TEAM}']}}"]
-        # Use `${pv.name}` in the name of the provisioner's Secret only with WaitForFirstConsumer. With immediate
-        # binding, the provisioner would read that Secret before the test knows the PV's name and can create the Secret.
-        if waits or purpose not in ("secret", "provisioner-secret"):
+        # The test can create a Secret that is named after the PV only once the PVC exists. With immediate binding, that
+        # is too late for CreateVolume. So the Secret for CreateVolume uses `${pv.name}` only with WaitForFirstConsumer.
+        if waits_for_consumer or purpose not in ("secret", "provisioner-secret"):
             suffixes.append("-${pv.name}")
         keys = [f"{RESERVED}{purpose}-name", f"{RESERVED}{purpose}-namespace"]
         if deprecated and random.random() < 0.3:
@@ -49,16 +50,16 @@ def storage_class(random: Random, traits: Traits, secret_namespace: str, nodes: 
         "parameters": parameters,
         "mountOptions": random.sample(MOUNT_OPTIONS, random.choice([0, 0, 1, 3])),
         "reclaimPolicy": random.choice(["Delete", "Delete", "Delete", "Retain"]),
-        "volumeBindingMode": "WaitForFirstConsumer" if waits else "Immediate",
+        "volumeBindingMode": "WaitForFirstConsumer" if waits_for_consumer else "Immediate",
         "allowVolumeExpansion": True,
     }
     if traits.has_topology and random.random() < 0.5:
         terms = [topology_term(random, node) for node in random.sample(nodes, 2)]
-        # Compare the two random terms, because the API server rejects duplicate terms in `allowedTopologies`.
         first, second = (
             {expression["key"]: set(expression["values"]) for expression in term["matchLabelExpressions"]}
             for term in terms
         )
+        # Keep only one term if both are equal, because the API server rejects duplicate terms.
         fields["allowedTopologies"] = terms[:1] if first == second else terms
     return fields
 
@@ -87,8 +88,8 @@ def snapshot_class(random: Random, secret_namespace: str, is_group: bool) -> dic
         ("group-snapshotter", "group-snapshotter-get") if is_group else ("snapshotter", "snapshotter-list")
     )
     parameters = plain_parameters(random)
-    # Put the snapshot's name into the Secret's name only for single snapshots. The snapshot-controller cannot resolve
-    # such a placeholder for the members of a group snapshot.
+    # The placeholder that the test can append to each Secret's name. The Secret for creating a group snapshot gets no
+    # placeholder, because the snapshot-controller cannot resolve it for the group's member snapshots.
     suffixes = {creation: "" if is_group else "-${volumesnapshot.name}", lookup: f"-${{{kind}content.name}}"}
     for purpose, suffix in suffixes.items():
         if random.random() < 0.6:
@@ -102,9 +103,10 @@ def plain_parameters(random: Random, at_least: int = 0) -> dict[str, str]:
 
 
 def secrets_of(parameters: Mapping[str, str], values: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yields the namespace and name of each Secret that a class's parameters configure for controller calls.
+    """Yields the namespace and name of each Secret that `parameters` configures for CSI controller calls.
 
-    `values` replaces placeholders such as `${pvc.name}`. A Secret with an unresolved placeholder is skipped.
+    `parameters` comes from a StorageClass, for example. `values` has the values of placeholders such as `${pvc.name}`.
+    A Secret is skipped if one of its placeholders has no value.
     """
     for key, name in parameters.items():
         if re.search("secret-?name$", key, re.IGNORECASE) and "node" not in key.lower():

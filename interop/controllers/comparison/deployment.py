@@ -45,7 +45,7 @@ class Traits:
     returns_contexts: bool
     # The maximum number of topology segments that CreateVolume returns for a volume
     replicas: int
-    # Whether a snapshot is ready in the first response, or only in the second
+    # If true, the driver reports a new snapshot as ready immediately. If false, the sidecar must ask a second time.
     snapshots_at_once: bool
 
     @classmethod
@@ -102,8 +102,8 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
     if traits.can("GET_CAPACITY") and random.random() < 0.8:
         provisioner += ["--enable-capacity", "--capacity-ownerref-level=-1", *some("--capacity-for-immediate-binding")]
         provisioner += ["--kube-api-capacity-qps=200", "--kube-api-capacity-burst=200"]
-        # Turn the periodic GetCapacity calls practically off. Otherwise the test could not tell whether the provisioner
-        # retries a failed call.
+        # Poll so rarely that no periodic GetCapacity call happens during the test. Such a call would look like the
+        # retry of a failed call, which the test wants to check.
         provisioner.append("--capacity-poll-interval=1h")
     flags = {
         "provisioner": provisioner,

@@ -10,7 +10,10 @@ from controllers.api import Json
 
 @dataclass
 class Record:
-    """The CSI requests and objects of either our controllers or the upstream sidecars, with normalized names."""
+    """The CSI requests and Kubernetes objects of one run, with either our controllers or the upstream sidecars.
+
+    Generated names and UIDs are replaced with placeholders, so that two runs can be compared.
+    """
 
     # The distinct requests of each CSI method
     calls: dict[str, list[Json]]
@@ -22,8 +25,8 @@ class Record:
 class Difference:
     """One field of a CSI request or object that differs between our controllers and the upstream sidecars.
 
-    `upstream` or `ours` is None if that side lacks the field. `path` is empty if a side lacks the entire
-    request or object.
+    `upstream` and `ours` are the field's values in the two runs, or None where the field is missing. `path` is empty if
+    the entire request or object exists in only one run.
     """
 
     # The name of the CSI method, or the kind of the object
@@ -60,9 +63,9 @@ def compare(upstream: Record, ours: Record) -> Iterator[Difference]:
 
 
 def pair_up(upstream: list[Json], ours: list[Json]) -> Iterator[tuple[Json | None, Json | None]]:
-    """Pairs each request that only upstream sent with the most similar request that only our controllers sent.
+    """Pairs each request in `upstream` with the most similar request in `ours`.
 
-    A request that has no counterpart is paired with None.
+    Requests that are in both lists are skipped. A request that has no counterpart is paired with None.
     """
     only_upstream = [request for request in upstream if request not in ours]
     only_ours = [request for request in ours if request not in upstream]

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from controllers.api import Json
 from controllers.storage import Call, DriverError
 
-# The gRPC codes after which the caller knows that the call had no effect
+# The gRPC codes that the sidecars treat as final: they assume that the call had no effect. INTERNAL is listed twice, so
+# that the test chooses it more often.
 FINAL_CODES = ["INTERNAL", "INTERNAL", "INVALID_ARGUMENT", "NOT_FOUND", "FAILED_PRECONDITION", "RESOURCE_EXHAUSTED"]
 # The gRPC codes after which the caller cannot know whether the call had an effect
 NON_FINAL_CODES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
@@ -15,14 +16,14 @@ NON_FINAL_CODES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
 
 @dataclass
 class CallFailure:
-    """An error for the calls of one CSI method whose request contains `text`."""
+    """A rule that makes the driver return the gRPC error `code` for calls of `method` whose request has `text`."""
 
     method: str
     text: str
     code: str
     # Whether the storage carries out the call before the driver returns the error
     is_applied: bool
-    # The number of calls that have to fail, and the number of calls that have failed so far
+    # The driver stops returning the error when `count`, the number of failed calls, reaches this limit.
     limit: float
     count: int = 0
 

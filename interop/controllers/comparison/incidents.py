@@ -36,13 +36,17 @@ WEIGHTS: dict[type[Operation], float] = {
 
 
 class Incident:
-    """An operation that the test makes fail for a while, and an optional change that a user makes meanwhile."""
+    """A test scenario in which one operation, such as a volume expansion, fails for a while and then has to finish.
+
+    In some scenarios, a user edits or deletes an object while the operation is failing.
+    """
 
     def __init__(self, operation: Operation, random: Random, traits: Traits, has_restart: bool) -> None:
         self.operation, self.name = operation, operation.name
         self._change = random.choice(operation.changes()) if random.random() < 0.7 else None
         kinds = [kind for kind in operation.dependencies if kind != ATTRIBUTES_CLASS or traits.can("MODIFY_VOLUME")]
-        # The kind of the object whose absence makes the operation fail. If None, the driver returns errors instead.
+        # The test makes the operation fail either through a missing object of this kind, such as a Secret, or, if this
+        # is None, through gRPC errors from the driver.
         self._missing_kind = random.choice(kinds) if kinds and random.random() < 0.25 else None
         code = random.choice(FINAL_CODES + NON_FINAL_CODES)
         is_applied = code in NON_FINAL_CODES and random.random() < 0.5
@@ -54,7 +58,7 @@ class Incident:
         self.description = f"{type(operation).__name__}, {change}, {cause}" + ", restart" * has_restart
 
     def prepare(self) -> Action:
-        # Do not create the VolumeAttributesClass if its absence has to make the operation fail.
+        # To test a missing VolumeAttributesClass, postpone its creation until `recover`.
         if self._missing_kind == ATTRIBUTES_CLASS:
             self.operation.withheld.append(ATTRIBUTES_CLASS)
         for kind in ("Secret", "StorageClass", *self.operation.other_classes):
@@ -83,7 +87,8 @@ class Incident:
         return self._goal("finish", self.operation.is_done)
 
     def _has_failed_enough(self) -> bool:
-        # Do not wait for a retry after INVALID_ARGUMENT, because external-provisioner delays it for five minutes.
+        # With INVALID_ARGUMENT, one failed call is enough, because external-provisioner waits five minutes before it
+        # retries after this code.
         return self._failure.count >= (1 if self._failure.code == "INVALID_ARGUMENT" else self._min_failures)
 
     def _goal(self, verb: str, condition: Callable[[], object]) -> Goal:
@@ -102,7 +107,10 @@ class IncidentRound:
 
 
 def incident_rounds(seed: int, traits: Traits, side: Side, publishes_capacity: bool) -> Iterator[IncidentRound]:
-    """Yields batches of random incidents. The same seed gives our controllers and upstream the same batches."""
+    """Yields batches of random operations, each with a failure to inject.
+
+    The same seed gives the same batches for our controllers and for the upstream sidecars.
+    """
     random = Random(f"incidents {seed}")
     weights = {kind: weight for kind, weight in WEIGHTS.items() if traits.can(kind.capability)}
     if not traits.can("CREATE_DELETE_SNAPSHOT"):
@@ -113,8 +121,8 @@ def incident_rounds(seed: int, traits: Traits, side: Side, publishes_capacity: b
 
     plans = [(choose_operations(), None), (choose_operations(), random.choice([SIGKILL, SIGTERM]))]
     if publishes_capacity:
-        # Test failures of GetCapacity first, without other operations. Each new volume makes the provisioner call
-        # GetCapacity again, which would hide that it does not retry the failed call.
+        # Test the retry of a failed GetCapacity in a separate first batch. In the other batches, each new volume causes
+        # a GetCapacity call, which would look like a retry.
         plans.insert(0, ([operations.PublishCapacity] * 2, None))
     for round_number, (kinds, restart) in enumerate(plans, 1):
         chosen = [kind(side, f"incident{round_number}{number}", random) for number, kind in enumerate(kinds)]

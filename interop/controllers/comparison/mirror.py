@@ -27,13 +27,13 @@ class AllNamespaces(Api):
 class Mirror:
     """A cache of Kubernetes objects and events, which watches keep up to date.
 
-    Several test runs share the cluster, so the cache groups the objects by the run that owns them. The owner's name is
-    the object's namespace. For a cluster-scoped object, it is the driver's name up to the first dot.
+    Several test runs share the cluster, so the cache groups the objects by their "owner", the name of their test run.
+    Each run uses this name as its namespace, and as the first part of its driver's name.
     """
 
     def __init__(self) -> None:
         self.objects: defaultdict[str, dict[tuple[str, str], Json]] = defaultdict(dict)
-        # For each owner, maps the UID of an object to its kind and name. Deleted objects stay in this map.
+        # For each test run, maps the UID of an object to its kind and name. Deleted objects stay in this map.
         self.uids: defaultdict[str, dict[str, tuple[str, str]]] = defaultdict(dict)
         # For each object UID, maps the type and reason of an event to the event's latest message.
         self.events: defaultdict[str, dict[tuple[str, str], str]] = defaultdict(dict)

@@ -27,9 +27,9 @@ class Operation(ABC):
     method: str
     # The controller capability that the driver needs
     capability: str
-    # The kinds of objects that the controller needs for the CSI call
+    # The kinds of objects without which the operation fails. The test uses them to cause failures.
     dependencies: tuple[str, ...] = ("Secret",)
-    # The kinds of classes, such as VolumeSnapshotClass, that the operation needs in addition to its StorageClass
+    # The Kubernetes kinds, such as VolumeSnapshotClass, that the operation needs in addition to its StorageClass
     other_classes: tuple[str, ...] = ()
 
     def __init__(self, side: Side, name: str, random: Random) -> None:
@@ -39,7 +39,7 @@ class Operation(ABC):
         # The kind and name of the object that requests the operation
         self.subject = (PVC, name)
         self.is_deleted = False
-        # The kinds of the classes and Secrets that are missing until `provide_withheld` creates them
+        # The kinds of objects, such as "Secret", that are missing on purpose until `provide_withheld` creates them
         self.withheld: list[str] = []
         self.pv = ""
 
@@ -198,7 +198,7 @@ class Restore(Clone):
 
 class DeleteVolume(Operation):
     method, capability = "DeleteVolume", "CREATE_DELETE_VOLUME"
-    # No missing object makes a deletion fail, because the provisioners call DeleteVolume even without the Secret.
+    # The Secret is not a dependency here, because the provisioner calls DeleteVolume even if the Secret is missing.
     dependencies = ()
     is_retained = False
 
@@ -276,7 +276,8 @@ class Expand(Operation):
     def act_as_kubernetes(self) -> None:
         if self.is_deleted or self._field("status.allocatedResourceStatuses.storage") != "NodeResizePending":
             return
-        # Read the PVC from the API server, because a stale cache could make the test finish an expansion twice.
+        # Read the PVC from the API server. With a stale cache, the simulated kubelet could mark the same expansion as
+        # finished twice.
         status = self.side.api.get(*self.subject)["status"]
         if status.get("allocatedResourceStatuses") == {"storage": "NodeResizePending"}:
             capacity = self.side.api.get(PV, self.pv)["spec"]["capacity"]
@@ -311,7 +312,7 @@ class Modify(Operation):
         return [*super().changes(), self.name_other_class, self.name_no_class]
 
     def has_reported_error(self) -> object:
-        # Detect the upstream resizer's failure from the PVC's status, because it emits no warning for a missing Secret.
+        # The upstream resizer emits no Warning event for a missing Secret, so check the PVC's status instead.
         return self._field("status.modifyVolumeStatus") if self.side.is_upstream else super().has_reported_error()
 
     def name_other_class(self) -> None:

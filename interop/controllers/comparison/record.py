@@ -22,7 +22,7 @@ GENERATED = re.compile(r"(?<![0-9a-f])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]
 # returns fixed timestamps from 2001, which do not match this pattern and are therefore compared.
 RECENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.]+Z")
 RECENT_NANOSECONDS = 1_577_836_800 * 10**9
-# Matches the start time and the random number that precede the driver's name in a provisioner's identity.
+# Matches the prefix `TIMESTAMP-RANDOM-` of a PV's `csiProvisionerIdentity` attribute, which differs between runs.
 PROVISIONER_IDENTITY = re.compile(r"^\d{13}-\d{1,4}-")
 
 

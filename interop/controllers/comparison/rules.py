@@ -59,8 +59,8 @@ def is_saved_volume_handle(difference: Difference, _: Traits) -> bool:
     )
     if is_annotation and difference.path[-1] in ("csi-identity/publish-secret", "csi-identity/attachment-uid"):
         return True
-    # Accept our annotation `volume-handle` only if its value is right. The test has put the right handle into the name
-    # under which it compares the VolumeAttachment.
+    # Only our attacher writes the annotation `volume-handle`. Accept this difference if the annotation's value is the
+    # expected volume handle, which `difference.name` contains in the form `<HANDLE on NODE>`.
     return (
         is_annotation
         and difference.path[-1].endswith("/volume-handle")
@@ -125,5 +125,5 @@ RULES = [
 
 
 def explain(difference: Difference, traits: Traits) -> str | None:
-    """Returns the title of the row in upstream.md that documents a difference, or None if it is not intended."""
+    """Returns the title of the table row in upstream.md that documents a difference, or None if no row does."""
     return next((rule.row for rule in RULES if rule.matches(difference, traits)), None)

@@ -32,8 +32,8 @@ NOTICE_TIME = 3
 # The seconds that the controllers get to recover from an injected failure. This allows for a restart and a
 # Lease expiry.
 RECOVERY_LIMIT = 60
-# How many restarts of an upstream sidecar the test tolerates. On a busy machine, the sidecar exits if GetPluginInfo
-# takes over a second.
+# How often an upstream sidecar is allowed to restart before the test fails. Restarts happen on a busy machine, because
+# the sidecar exits if GetPluginInfo takes over a second.
 UPSTREAM_RESTARTS = 5
 
 
@@ -61,9 +61,10 @@ class Comparison:
         self.sides = [Side(seed, is_upstream, self.traits, mirror, logs) for is_upstream in (True, False)]
         self._recorders = [Recorder(side) for side in self.sides]
         self._reported: set[str] = set()
-        # Maps the name of each incident that has run to its description.
+        # Maps the name of each incident (an operation with an injected failure) to its description for reports.
         self._descriptions: dict[str, str] = {}
-        # The names of the incidents from which we or upstream did not recover. Their objects are not compared.
+        # The names of the operations that our controllers or the upstream sidecars did not finish after an injected
+        # failure. The comparison skips the objects of these operations.
         self._unfinished: set[str] = set()
 
     def run(self, only_incidents: bool) -> Result:
@@ -114,7 +115,10 @@ class Comparison:
             ]
 
     def _run_incidents(self, number: int, rounds: Sequence[IncidentRound]) -> None:
-        """Runs one batch of failing operations, and reports a problem for each that only upstream recovers from."""
+        """Makes a batch of operations fail for a while, and then lets the controllers recover.
+
+        Reports a problem for each operation that the upstream sidecars finish but our controllers do not.
+        """
         self._run_round(number, [[incident.prepare() for incident in own.incidents] for own in rounds])
         self._run_round(number, [[incident.fail() for incident in own.incidents] for own in rounds])
         for own in rounds:
@@ -136,7 +140,10 @@ class Comparison:
                 self.result.problems.append(f"in round {number}, only upstream can {goals[0].text}")
 
     def _wait_for_recovery(self, upstream_goals: list[Goal], our_goals: list[Goal]) -> None:
-        """Waits until our controllers and the upstream sidecars have reached their goals, or until a timeout."""
+        """Waits until our controllers have finished the operations that failed earlier, or until a timeout.
+
+        For the upstream sidecars, it waits only `SETTLE_TIME` seconds. A `Goal` is one operation's expected result.
+        """
         start = time.monotonic()
         while time.monotonic() < start + RECOVERY_LIMIT:
             time.sleep(0.2)
@@ -150,9 +157,10 @@ class Comparison:
                 return
 
     def _differences(self, upstream: Record, ours: Record) -> list[Difference]:
-        """Returns the differences between two records. After the first injected failure, it skips requests and events.
+        """Returns the differences between the run with the upstream sidecars and the run with our controllers.
 
-        It also skips the objects of operations that either our controllers or the upstream sidecars did not finish.
+        Once the test has injected failures, CSI requests and Kubernetes events are no longer compared. The objects of
+        an operation are then compared only if both runs have finished that operation.
         """
         if not self.result.incidents:
             return list(compare(upstream, ours))
@@ -166,7 +174,7 @@ class Comparison:
     def _compare(self, number: int) -> None:
         """Waits until the requests and objects stop changing, and adds the unintended differences to the result.
 
-        The wait is needed because controllers still write objects and events after an action has reached its goal.
+        The wait is needed because controllers still write objects and events after, for example, a PVC is bound.
         """
         records: list[Record] = []
         changed, deadline = 0.0, time.monotonic() + ROUND_LIMIT

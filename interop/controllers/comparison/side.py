@@ -99,7 +99,7 @@ class Side:
         return field(self.mirror.objects[self.name].get((kind, name)), *path.split("."))
 
     def size(self, kind: str, name: str, path: str) -> int:
-        """Returns the `storage` quantity below a path such as `status.capacity`, in bytes."""
+        """Returns the size in bytes from the object's field `PATH.storage`, such as `status.capacity.storage`."""
         number, unit = re.findall(r"(\d+)(.*)", self.get(kind, name, f"{path}.storage"))[0]
         return int(number) * (10 ** int(unit[1:]) if unit.startswith("e") else UNITS[unit])
 

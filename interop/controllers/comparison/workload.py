@@ -118,7 +118,7 @@ class Workload:
         """Yields rounds, which are lists of actions that run concurrently on different objects.
 
         The last rounds delete all PVCs and snapshots. To keep a seed reproducible, the actions of a round start in
-        order, and each action makes all its random choices before it yields its first goal.
+        order, and each action makes all its random choices before it first waits for the controllers.
         """
         can, traits = self.traits.can, self.traits
         weights: dict[Callable[[], Action], float] = {
@@ -171,8 +171,8 @@ class Workload:
         csi = self._csi_source(volume.handle)
         if random.random() < 0.6:
             csi["controllerExpandSecretRef"] = side.secret(side.secret_namespace, "imported-expand")
-        # Add `provisioned-by` unless the volume has to be kept. This annotation names the provisioner that deletes the
-        # PV.
+        # A provisioner deletes only the PVs whose `provisioned-by` annotation names its driver. Omit the annotation if
+        # the volume has to be kept.
         annotations = {} if volume.is_retained else {"pv.kubernetes.io/provisioned-by": side.driver_name}
         parameters = self.storage_classes[volume.storage_class]["parameters"]
         if any("pvc.annotations" in value for value in parameters.values()):
