@@ -2,7 +2,7 @@
 
 Thin volumes and files of other programs can take any free space. On a disk that has them, the invariant `keep-free`
 does not apply, and the invariant `space` does not apply to volumes that share blocks or that `cp` has made sparse.
-Recovery may take 30 s.
+The driver has 30 s to recover after the faults end.
 """
 
 import re
@@ -18,8 +18,8 @@ from disks.model import Image, Violation
 from disks.waiting import DEFAULT_TIMEOUT, soon
 from disks.workload import Workload
 
-# GetCapacity may report this many bytes less than are free, plus one percent of the disk. The driver keeps that space
-# for file system metadata.
+# The tolerance for GetCapacity, in bytes. The reported capacity is allowed to be lower than expected by this margin
+# plus 1% of the disk's size, because the driver reserves space for file system metadata.
 MARGIN = 4 * MIB
 
 
@@ -34,10 +34,14 @@ class Checks:
             self.history.add("the driver starts" if self.host.try_start() else "the driver does not start")
 
     def check_safety(self) -> None:
-        """Checks the invariants that hold even during faults: the driver lists all images, and respects `keepFree`."""
+        """Checks the invariants that must hold even during faults.
+
+        The driver must list all volumes and snapshots, and leave `KEEP_FREE` percent of the kubelet's disk free.
+        """
         existing = [image for image in self.workload.existing() if image not in self.workload.under_maintenance]
         for is_volume, list_ids in ((True, self.client.volume_ids), (False, self.client.snapshot_ids)):
-            # ListVolumes and ListSnapshots may fail, because an error is the correct response while a disk is missing.
+            # Ignore a failed ListVolumes or ListSnapshots call, because these calls should fail while a disk is
+            # missing.
             with suppress(CallError):
                 listed = {id.rpartition("/")[2] for id in list_ids()}
                 if lost := [
@@ -75,8 +79,8 @@ class Checks:
         self._eventually("recovery", self._pool_faults)
         self.check_safety()
         overcommitted = [image for image in self.workload.volumes() if image.storage.disk in self.layout.overcommitted]
-        # Stop the pods whose volumes may have run out of disk space. These volumes may be broken until they are mounted
-        # again, even if their pods have not seen an error yet.
+        # Stop the pods whose volumes needed new blocks while the disk was possibly full. A background write may have
+        # failed before the pod noticed it, and such a volume works again only after a new mount.
         self.end_pods([image for image in overcommitted if image.volume.thin or image.needs_blocks])
         for pool_mount in self.layout.pool_mounts:
             with suppress(CallError):
@@ -89,15 +93,16 @@ class Checks:
         self._eventually("leaks", self._leaks, 15)
 
     def capacity(self) -> None:
-        """Checks that all reported capacity can be allocated, and that each thick volume can then be overwritten.
+        """Fills each pool with a volume of the size that GetCapacity reports, then overwrites the other thick volumes.
 
-        Call it after `check_recovery`.
+        Both steps must succeed. Call this method after `check_recovery`.
         """
         workload, fillers = self.workload, []
         for pool in self.host.pools:
             self._eventually("capacity", lambda pool=pool: self._capacity_problem(pool))
         for pool in self.host.pools:
-            # Retry if the capacity has shrunk, because a file system can reserve or free blocks in the background.
+            # Create one volume that takes the pool's whole capacity. Retry if that fails because the capacity has just
+            # shrunk: a file system can reserve blocks in the background.
             while size := self.client.capacity(pool):
                 filler = workload.create(self.host.volume(pool, size=size, fs=None))
                 self.finish_tasks()

@@ -1,4 +1,4 @@
-"""Starts the driver as a container runtime would: in its own root, with the chart's mounts and arguments."""
+"""Starts the driver like a container: with its own root file system, and the chart's mounts and arguments."""
 
 import hashlib
 import json
@@ -42,7 +42,8 @@ def start(version: Version, values: str, log: Path, wrapper: Sequence[str] = ())
     pod = _pod(version.chart, values)
     [container] = pod["containers"]
     sources = {volume["name"]: volume["hostPath"] for volume in pod["volumes"]}
-    # There is no container image, so bind-mount the host's binaries into the container's root.
+    # Build the container's root file system from a tmpfs and bind mounts of the host's directories, because the test
+    # has no container image.
     lines = ["mount --mkdir -t tmpfs tmpfs /run/container", "cd /run/container", "mkdir usr etc proc sys old"]
     lines += [f"mount --bind /{name} {name}" for name in ("usr", "etc", "proc", "sys")]
     lines += ["ln -s usr/bin usr/sbin usr/lib usr/lib64 .", ": >driver"]

@@ -59,7 +59,7 @@ class Disk:
         self.plug_in()
 
     def reconnect(self) -> bool:
-        """Attaches the disk as a new device, as a bus reset does. Returns false if the old device stays in use."""
+        """Simulates unplugging the disk and plugging it in again. Returns false if the old device stays in use."""
         self._unmount()
         if not soon(lambda: not linux.is_in_use(self.device)):
             return False
@@ -106,13 +106,15 @@ class Disk:
     def occupy(self, name: str, leave: int) -> None:
         """Fills the disk with the file `name`, until only `leave` bytes are free or an allocation fails."""
         with (self.path / name).open("ab") as file:
-            # Start the file with a hole, so that `cp` treats it as sparse and does not copy its unwritten blocks.
+            # Start the file with a 1 MiB hole, to make it a sparse file. When a test copies the disk's files, `cp` then
+            # skips this file's unwritten blocks.
             file.truncate(max(file.tell(), MIB))
             for step in (64 * MIB, 4 * MIB, MIB // 4, 4096):
                 with suppress(OSError):
                     while self.free() - step >= leave:
                         os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step)
-                        # Sync, because Btrfs updates its free space only after a commit.
+                        # Sync, because Btrfs reports the new amount of free space only after it has written its pending
+                        # changes.
                         linux.sync(self.path)
 
     def requests(self) -> tuple[int, int]:

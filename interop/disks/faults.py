@@ -23,9 +23,11 @@ class Faults:
         self.copies: dict[Storage, list[Storage]] = {pool_mount.storage: [] for pool_mount in self.layout.pool_mounts}
         self.is_fault_free = True
 
-        # Each seed uses a random subset of the faults, because a fault that always occurs can hide the
-        # effects of others.
         def some(*faults: Fault) -> list[Fault]:
+            """Returns a random subset of `faults`, in which some are repeated to make them more likely.
+
+            If every seed used all faults, one fault could always hide the effects of another.
+            """
             return [fault for fault in faults for _ in range(random.choice([0, 0, 1, 1, 3]))]
 
         self.during_calls = some(self.kill, self.kill_only_the_driver, self.restart, self.reboot, self.cut_power)
@@ -36,8 +38,8 @@ class Faults:
     def end_all(self) -> None:
         """Removes the cause of each fault, and checks that the driver recovers."""
         self.history.add("all faults end")
-        # Repair the mounts of working disks before those of failed disks. A pod on a failed disk may be blocked by a
-        # frozen volume on a working disk.
+        # Mount the working disks first, and the failed disks last. Repairing a failed disk waits for all running
+        # operations, and a write to a frozen volume can hang until that volume's disk is mounted again.
         for pool_mount in sorted(self.layout.removable(), key=lambda pool_mount: pool_mount.storage.disk.is_dead):
             self._restore_disk(pool_mount)
         for disk in list(self.layout.overcommitted):
@@ -96,8 +98,8 @@ class Faults:
     def mount_old_copy(self) -> None:
         if pool_mount := self._healthy_mount():
             now = pool_mount.storage.changes
-            # Choose a backup of the disk that is outdated for every pool. The driver must refuse such a backup, but may
-            # accept a backup that is up to date.
+            # Find the backups that are outdated for every pool on the disk. Only for these backups can the test expect
+            # that the driver refuses them.
             if old := [
                 copy for copy in self.copies[pool_mount.storage] if all(copy.changes[key] < now[key] for key in now)
             ]:
@@ -144,8 +146,8 @@ class Faults:
 
     def copy(self, pool_mount: PoolMount, directory: str) -> Storage:
         """Copies the pools at a mount point to a new disk, with the commands in docs/guides/loop-disks.md."""
-        # The new disk must be larger, because copied images no longer share blocks, and thick volumes still reserve
-        # their full size.
+        # Give the new disk extra space. Images that share blocks on the old disk need separate blocks after the copy,
+        # and the driver also reserves the full size of each thick volume.
         extra = 2 * sum(image.largest_size for image in self.images_on(pool_mount.storage)) + 16 * MIB
         disk = self.host.add_disk(fs=self.layout.fs, size=DISK_SIZE + extra)
         copy, free = Storage(disk, directory, dict(pool_mount.storage.changes), is_copy=True), disk.free()

@@ -19,7 +19,7 @@ from disks.linux import MIB
 from disks.waiting import soon
 from harness.processes import Failure
 
-# The node's root disk is mounted here. All other paths of the node are relative to it.
+# The directory that acts as `/` of the simulated node. The node's root disk (its system disk) is mounted here.
 ROOT = Path("/run/node")
 KUBELET = ROOT / "kubelet"
 PLUGIN = KUBELET / "plugins/loop.csi.internal"
@@ -39,8 +39,8 @@ class Host:
         self.version = Version.under_test()
         self.client = Client(PLUGIN / "csi.sock", KUBELET)
         self.process: subprocess.Popen[bytes] | None = None
-        # A random text that is part of each volume's name. All tests on the machine see the same loop devices, and this
-        # test recognizes its own devices by that text.
+        # A random string that is part of each volume's name, and so of its image file's name. The test uses it to
+        # distinguish its own loop devices from those of other tests on the same machine.
         self.mark = f"{os.environ['DISKS_MARK']}-{os.urandom(2).hex()}-{os.urandom(2).hex()}"
         self.disks: list[Disk] = []
         self._groups: list[int] = []
@@ -145,7 +145,7 @@ class Host:
         self.start()
 
     def kill(self, *, children: bool = True) -> None:
-        """Kills the driver. With `children`, it also kills the child processes of this and all earlier driver runs."""
+        """Kills the driver. If `children` is true, also kills its child processes, even those from before a restart."""
         groups, self._groups = (self._groups, []) if children else ([], self._groups)
         for group in groups:
             with suppress(ProcessLookupError):

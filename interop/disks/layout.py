@@ -19,17 +19,17 @@ BALLAST, FOREIGN_FILE = "ballast", "foreign"
 
 @dataclass(eq=False)
 class PoolMount:
-    """A directory of the node that is, or can become, the mount point of a disk with pools."""
+    """A directory of the node that contains pools. The test can mount different disks at this directory."""
 
     at: str
     # Maps each pool's name to its directory, relative to the mount point.
     pools: dict[str, str]
-    # The disk and directory with the pools' current data, which should be at this mount point
+    # The disk and directory that hold the pools' up-to-date data. During a fault, `mounted` can be a different disk.
     storage: Storage
     # The disk and directory that are actually mounted here, or None if nothing is mounted
     mounted: Storage | None = None
-    # Whether an empty disk is temporarily mounted here instead of the right disk. The test creates no volumes
-    # meanwhile.
+    # Whether an empty disk is mounted here instead of the pools' disk. While this is true, the test creates no volumes
+    # in these pools.
     has_blank_disk: bool = False
 
     def mount(self, storage: Storage | None) -> None:
@@ -51,7 +51,8 @@ class Layout:
         self.kinds = {name: random.choice(kinds) for name in names}
         self.host = Host(log, {}, fs, DISK_SIZE)
         self.pool_mounts: list[PoolMount] = []
-        # The disks on which thin volumes or files of other programs may have taken space that the driver had reserved
+        # The disks that can run out of space despite the driver's reservations, because they also hold thin volumes or
+        # files that the driver did not create
         self.overcommitted: set[Disk] = set()
 
     def build(self) -> None:
@@ -74,9 +75,10 @@ class Layout:
                 if self.has_fstab:
                     self.host.add_to_fstab(at, self.fs)
             for name, path in pools.items():
-                # Create the pool's directory by hand, unless the pool is at the root of its own disk. For a pool other
-                # than `default`, the driver also expects the subdirectory `volumes` there.
-                if path or kind == "root":
+                is_mount_point = kind != "root" and not path
+                # Create the pool's directory, as an administrator would. The driver ignores a pool other than `default`
+                # unless its directory is a mount point or has the subdirectory `volumes`.
+                if not is_mount_point:
                     (ROOT / at / path / ("" if name == "default" else "volumes")).mkdir(parents=True, exist_ok=True)
         for disk in self.host.disks:
             linux.sync(disk.path)
@@ -93,7 +95,7 @@ class Layout:
         return [pool_mount for pool_mount in self.pool_mounts if pool_mount.storage.disk is not self.host.root_disk]
 
     def make_space(self, disk: Disk, least: int = 24 * MIB) -> None:
-        """Frees space on a disk, as an operator would, by deleting or shrinking the test's filler files."""
+        """Frees space on a disk by deleting or shrinking the files with which the test has filled the disk."""
         (disk.path / FOREIGN_FILE).unlink(missing_ok=True)
         linux.sync(disk.path)
         if disk.free() < least:

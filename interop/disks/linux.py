@@ -32,7 +32,10 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True)
 class Extents:
-    """Counts the bytes of a file that need new disk blocks when they are written: shared extents and holes."""
+    """The number of bytes of a file that are shared with other files (reflinks), and that are unallocated (holes).
+
+    A write to either kind of range needs new disk blocks.
+    """
 
     shared: int
     holes: int
@@ -46,7 +49,10 @@ def run(*command: Argument) -> str:
 
 
 def isolate() -> None:
-    """Gives this thread and its future threads their own mounts, an empty /run, and a network with only loopback."""
+    """Moves this thread into new mount and network namespaces, with an empty /run and only a loopback interface.
+
+    Threads and processes that it starts later inherit the namespaces.
+    """
     _check(LIBC.unshare(CLONE_NEWNS | CLONE_NEWNET), "unshare")
     # Adopt the child processes of a killed driver, so that the test can wait for them.
     _check(LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0), "prctl")
@@ -80,7 +86,7 @@ def sync(directory: Path) -> None:
 
 
 def thaw(directory: Argument) -> None:
-    """Thaws a file system if it is frozen."""
+    """Unfreezes the file system at `directory` if it is frozen, as `fsfreeze --unfreeze` does."""
     with suppress(OSError):
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:

@@ -1,7 +1,7 @@
-"""Simulates a human operator who replaces disks and moves or restores files while pods are running.
+"""Simulates an administrator who replaces disks and moves or restores files while pods are running.
 
-The operator follows docs/guides/loop-disks.md, but may skip steps. If the driver then refuses a call, the operator does
-only what the error message advises.
+The administrator follows docs/guides/loop-disks.md, but sometimes skips steps. If the driver then refuses a call, the
+administrator does only what the error message advises.
 """
 
 import json
@@ -37,15 +37,16 @@ class Operator:
         self.actions: list[Callable[[], None]] = [
             action for action in actions for _ in range(random.choice([0, 1, 1, 3]))
         ]
-        # `replace_disk` moves pools to a new disk. Choose it more often if all pools start on the root disk, because
-        # the test can unmount or break only other disks.
+        # Make `replace_disk` more likely if all pools are on the node's root disk, which the test cannot unmount or
+        # break. `replace_disk` moves pools to a separate disk, where these faults are possible.
         self.actions += [self.replace_disk] * (1 if self.layout.removable() else 4)
         BACKUPS.mkdir()
 
     def clone_vm(self) -> None:
-        """Simulates a clone of this node's VM, which creates a volume on its own copy of a pool's disk.
+        """Prepares a disk that seems to come from a clone of this node's VM.
 
-        `add_disk_of_clone` later mounts that disk on the original node.
+        The disk has a copy of one pool, plus a volume that only the clone knows. `add_disk_of_clone` later mounts the
+        disk on this node.
         """
         self._log("the VM is cloned")
         host, disk = self.host, self.host.add_disk(fs=self.layout.fs)
@@ -202,8 +203,8 @@ class Operator:
     def reset_kubelet(self) -> None:
         """Reboots the node and deletes the kubelet's directory, as `kubeadm reset` does.
 
-        That directory contains the driver's list of known disks. Without the list, the driver waits for an unmounted
-        disk only if /etc/fstab names the disk. The test therefore mounts all other disks before the driver starts.
+        This also deletes the driver's list of known disks, so only /etc/fstab can tell the driver that a disk is
+        missing. The test therefore starts the driver with an unmounted disk only if that disk is in /etc/fstab.
         """
         self.faults.end_all()
         self.faults.reboot()
@@ -229,10 +230,10 @@ class Operator:
                 directory.rmdir()
 
     def _copy_slowly(self, source: Path, target: Path) -> Iterator[None]:
-        """Copies a file, and yields once at a random offset, so that the caller can act on the incomplete copy.
+        """Copies a file, and pauses (yields) once at a random offset, so that the caller can test an incomplete copy.
 
-        To imitate different backup tools, it randomly gives the target its final size at the start, or closes the
-        target while it yields.
+        Backup tools differ, so the state of `target` during the pause is random: closed, open, or open and already
+        extended to its final size.
         """
         data = source.read_bytes()
         middle = self.random.randrange(len(data))
@@ -250,10 +251,10 @@ class Operator:
             file.write(data[os.fstat(file.fileno()).st_size :])
 
     def _follow_advice(self, copied: dict[Image, Versions]) -> None:
-        """Restarts the pods of copied volumes, and runs `confirm-disk` if an error of the driver advises that.
+        """Restarts the pods of copied volumes, and runs `confirm-disk` if the driver's error message advises it.
 
-        Each restarted pod must read the data that it wrote last. The older data in `copied` is acceptable only if the
-        operator has accepted the outdated disk with `confirm-disk`.
+        Each pod must then read the data that it wrote last. But `confirm-disk` tells the driver to accept an outdated
+        disk, so after that command the test also allows the data from the time of the copy, which is in `copied`.
         """
         self._stop_pods(copied)
         for image in copied:

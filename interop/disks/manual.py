@@ -1,4 +1,4 @@
-"""Runs the commands that docs/guides/loop-disks.md and the driver's error messages give to an operator."""
+"""Runs the commands that docs/guides/loop-disks.md and the driver's error messages give to an administrator."""
 
 import re
 from pathlib import Path
@@ -18,7 +18,10 @@ def run_section(heading: str, **variables: Path) -> None:
 
 
 def confirm_as_advised(host: Host, refusal: str) -> str | None:
-    """Runs `confirm-disk` if the driver's error message advises it. Returns the confirmed pool's name, or None."""
+    """Runs the `confirm-disk` command if the driver's error message `refusal` advises it.
+
+    The command makes the driver accept a pool's current disk. Returns that pool's name, or None if nothing was run.
+    """
     advice = re.search("`csi-driver-loop confirm-disk (.*?)`", refusal)
     if not advice:
         return None

@@ -26,8 +26,9 @@ INVARIANTS = {
 }
 SECTOR, PAGE, PAGE_DISTANCE = 512, 4096, 128 << 10
 
-# A part of a volume's data, as (index of a 1 MiB chunk, is_scattered). A pod overwrites either a whole chunk, or only a
-# few scattered pages in the chunk, as a database does. So the test tracks these pages separately.
+# Identifies a part of a volume's data. The int is the index of a 1 MiB chunk. Each chunk has two parts: True means
+# eight fixed 4 KiB pages in the chunk, and False means the rest of the chunk. The parts are tracked separately, because
+# some writes change only the eight pages, to imitate a database.
 Part = tuple[int, bool]
 Versions = dict[Part, frozenset[int]]
 
@@ -55,7 +56,7 @@ class History:
 
 
 class Content:
-    """Tracks which data a pod may read from each part of a volume.
+    """Tracks which data the test expects in each part of a volume.
 
     Each write has a unique version number, which determines the written bytes. Version 0 means unwritten zeros.
     """
@@ -73,7 +74,7 @@ class Content:
         self.versions.update(dict.fromkeys(parts, frozenset([version])))
 
     def allow_older(self, older: Versions) -> None:
-        """Also allows the data versions in `older`, after the operator has confirmed an outdated copy of the volume."""
+        """Also allows the data versions in `older`. Call it when the administrator accepts an outdated disk copy."""
         self.versions = {part: now | older.get(part, {0}) for part, now in self.versions.items()}
 
     def difference(self, path: Path) -> str | None:
@@ -107,7 +108,7 @@ class Storage:
     directory: str
     # Counts the successful creations, deletions and writes in each pool. The key is the pool's path below `directory`.
     changes: dict[str, int]
-    # Whether the operator has copied the image files to this disk with `cp`. The copies are sparse files, so thick
+    # Whether the administrator has copied image files to this disk with `cp`. The copies are sparse files, so thick
     # volumes have lost their preallocated blocks.
     is_copy: bool = False
 
@@ -126,15 +127,16 @@ class Image:
     storage: Storage
     pool_path: str
     content: Content = field(default_factory=Content)
-    # The largest size that was ever requested for this volume. The test requests this size for a clone, because even a
-    # failed expansion may have grown the source.
+    # The largest size that was ever requested for this volume. A clone requests at least this size, because it must be
+    # as large as its source, and even a failed expansion might have grown the source.
     largest_size: int = 0
     exists: bool = False
-    # An ID that a volume has in common with its clones, snapshots and restores, which may share disk blocks
+    # The ID of a group of images that can share disk blocks: a volume and its clones, snapshots and restores
     family: UUID = field(default_factory=uuid4)
     # The clones, restores and snapshots that are being made from this image
     copies: list["Image"] = field(default_factory=list)
-    # Whether the volume may be staged: true from the first NodeStageVolume attempt until NodeUnstageVolume succeeds
+    # Whether the volume is possibly staged. True from the first NodeStageVolume attempt until NodeUnstageVolume
+    # succeeds.
     is_staged: bool = False
     has_pod: bool = False
     # Whether the pod has had an I/O error, so that the volume must be unmounted before it is used again
@@ -164,7 +166,7 @@ def pattern(version: int, index: int, length: int = MIB) -> bytes:
 
 
 def pages(index: int) -> range:
-    """Returns the offsets of the 4 KiB pages that a scattered write changes in the 1 MiB chunk number `index`."""
+    """Returns the offsets in the volume of eight fixed 4 KiB pages, spread over the 1 MiB chunk number `index`."""
     return range(index * MIB + index * 7 * PAGE % PAGE_DISTANCE, (index + 1) * MIB, PAGE_DISTANCE)
 
 

@@ -17,7 +17,7 @@ from disks.waiting import soon
 
 class Node(Host):
     def shell(self, script: str) -> str:
-        """Runs a script in the node's root directory."""
+        """Runs a shell script in `ROOT`, the directory that acts as `/` of the simulated node."""
         return linux.run("sh", "-ec", f"cd {ROOT}; {script}")
 
     def unmount(self, at: str) -> None:

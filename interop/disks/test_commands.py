@@ -1,4 +1,4 @@
-"""Tests the commands that an operator runs in the driver's container: list, confirm-disk and forget-disk."""
+"""Tests the commands that an administrator runs in the driver's container: list, confirm-disk and forget-disk."""
 
 import json
 
@@ -25,7 +25,7 @@ def disk_id(disk):
 
 def test_list_names_a_missing_disk_above_empty_pool_directories(node):
     node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
-    # Start the driver once without the disk, so that it creates empty pool directories under the mount point.
+    # Start the driver before the disk is mounted, so that it creates empty pool directories on the node's root disk.
     node.start()
     node.stop()
     disk = node.add_disk("mnt/ssd")

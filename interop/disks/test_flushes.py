@@ -21,11 +21,11 @@ def test_a_commit_in_a_volume_costs_about_twice_the_flushes(node, fs):
     files = [disk.path / "log", node.client.mount(node.create(size=64 * MIB))]
     for mode in ("overwrite", "append"):
         rounds = [[flushes_per_commit(disk, file, mode) for file in files] for _ in range(3)]
-        directory, volume = map(statistics.median, zip(*rounds, strict=True))
-        print(f"{fs} pool, {mode}: {directory:.1f} flushes in a directory, {volume:.1f} in a volume")
+        directory_flushes, volume_flushes = map(statistics.median, zip(*rounds, strict=True))
+        print(f"{fs} pool, {mode}: {directory_flushes:.1f} flushes in a directory, {volume_flushes:.1f} in a volume")
         # Each fdatasync in the volume must flush the disk at least once, or a power cut could lose the data. The upper
-        # limit checks the manual's claim of about twice as many flushes as in a plain directory.
-        assert 1 <= volume <= 2.5 * directory
+        # limit checks the documented cost: a volume needs about twice as many flushes as a plain directory.
+        assert 1 <= volume_flushes <= 2.5 * directory_flushes
 
 
 def flushes_per_commit(disk, file, mode):
@@ -38,7 +38,7 @@ def flushes_per_commit(disk, file, mode):
         for _ in range(COMMITS):
             log.write(b"x" * PAGE)
             os.fdatasync(log.fileno())
-            # Pause, because this disk in memory is unrealistically fast. Several writes within one clock tick would
-            # update the image file's modification time only once, and so need fewer flushes.
+            # Pause, so that each write gives the image file a new modification time, as on a real, slower disk. Saving
+            # that time costs a flush, so without the pause the test would count too few flushes.
             time.sleep(0.01)
     return (flushes() - before) / COMMITS

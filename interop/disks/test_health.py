@@ -22,8 +22,8 @@ def test_a_dead_disk_is_noticed(node, fs, has_pod):
     volume = node.create("slow", fs=None)
     if has_pod:
         node.client.mount(volume)
-    # Freeze the file system once, to write its journal now. A later journal write would make the kernel notice the
-    # failed disk, but this test is about the driver's own check.
+    # Freeze and unfreeze the file system, to flush its journal before the disk fails. Otherwise, a later journal write
+    # would reveal the failure to the kernel, and the test would pass even without the driver's own disk check.
     linux.run("fsfreeze", "--freeze", disk.path)
     linux.thaw(disk.path)
     disk.die(silently=True)
@@ -35,7 +35,8 @@ def test_an_idle_disk_gets_no_requests(node):
     disk = node.add_disk("mnt/slow")
     node.start()
     node.write(node.create("slow"), "precious")
-    # Wait for the driver's next periodic measurement, which may access the disk once more after the last change.
+    # Wait until the driver has measured the disk's usage, which it does every 10 s. The first measurement after a write
+    # can still cause disk I/O.
     time.sleep(12)
     linux.sync(disk.path)
     before = disk.requests()

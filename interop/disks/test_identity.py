@@ -264,7 +264,7 @@ def test_a_kill_between_two_writes_leaves_no_fault(node, calls, number):
             node.client.create(volume)
             node.client.delete(node.create(volume.pool, size=volume.size, fs=None))
 
-    # Kill the driver at the nth matching system call. strace counts the calls separately for each thread.
+    # Make strace kill the driver when one thread has made `number` system calls whose names start with `calls`.
     inject = f"--inject=/^{calls}:signal=KILL:when={number}"
     is_killed = not node.try_start(["strace", "-f", "-o", "/dev/null", f"--trace=/^{calls}", inject])
     is_killed = is_killed or code(work) != "OK"

@@ -23,15 +23,16 @@ def disk(node, request):
 def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
     size = MIB // 2
     volume = node.write(node.create(thin=True), "\0" * size)
-    # Simulate a power cut after which the new data is only in the journal. The data's target blocks are holes in the
-    # image, so replaying the journal needs free disk space.
     image, synced = disk.path / f"volumes/{volume.name}.img", tmp_path / "synced"
     synced.write_text("x" * size)
+    # Find the blocks of the pod's file, and write new data for them only to the journal, as if the power had been cut.
     blocks = ",".join(linux.run("debugfs", "-R", "blocks data", image).split())
     (tmp_path / "script").write_text(f"journal_open\njournal_write -b {blocks} {synced}\njournal_close\n")
     linux.run("debugfs", "-w", "-f", tmp_path / "script", image)
+    # Deallocate the image's blocks that contain only zeros, so that replaying the journal needs free disk space.
     linux.run("fallocate", "--dig-holes", image)
-    # Set an old modification time, because the driver waits before it mounts an image that was just modified.
+    # Set an old modification time. Otherwise, the driver would assume that a backup tool is still writing the image,
+    # and delay the mount.
     os.utime(image, (0, 0))
     linux.sync(disk.path)
     disk.occupy("foreign", 0)
@@ -45,7 +46,8 @@ def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
 def test_a_check_on_a_full_disk_does_not_damage_a_volume_without_lost_and_found(node, disk):
     volume = node.write(node.create(thin=True), "text")
     image = disk.path / f"volumes/{volume.name}.img"
-    # Mark the file system as having errors, as the kernel does after a failed write. The next mount runs a full check.
+    # Mark the file system as damaged, as the kernel does after a failed write. The driver then runs a full fsck before
+    # the next mount.
     linux.run("debugfs", "-w", "-R", "set_super_value state 3", image)
     linux.run("fallocate", "--dig-holes", image)
     os.utime(image, (0, 0))
@@ -89,8 +91,8 @@ def test_a_journal_is_not_replayed_against_multi_mount_protection(node, disk):
     image = disk.path / f"volumes/{volume.name}.img"
     linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ommp,^metadata_csum", image)
     features, mmp_block, needs_recovery, fsck_is_running = 1024 + 0x60, 1024 + 0x168, 4, 0xE24D4D50
-    # Make the image look as if another host were running fsck on it, by editing ext4's block for multi-mount
-    # protection. The test writes the bytes itself, because the ext4 tools would be slow here.
+    # Edit the image so that its journal needs a replay, and ext4's multi-mount protection (MMP) reports that another
+    # host is running fsck. Write the bytes directly, because the ext4 tools are slow on an image with MMP.
     with image.open("r+b") as file:
         head = file.read(4096)
         os.pwrite(file.fileno(), bytes([head[features] | needs_recovery]), features)

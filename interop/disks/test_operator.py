@@ -208,7 +208,8 @@ def test_scattered_pages_can_be_rewritten_after_a_snapshot(node):
     node.take_snapshot(volume)
     node.create(size=node.client.capacity(), fs=None)
     write_pages(device, pages, 8192)
-    # The pool now has less free space than the driver wants to reserve. The volume must still mount and accept writes.
+    # Check that the volume can be mounted again and written, although the pool now has less free space than the driver
+    # needs for its reservations.
     node.client.unmount(volume)
     node.restart()
     assert node.client.capacity() == 0
@@ -323,8 +324,8 @@ def test_the_larger_clone_of_an_empty_thin_volume_stays_writable(node):
     node.start()
     clone = node.create(size=32 << 20, source=node.create(size=24 << 20, thin=True))
     root = node.client.mount(clone).parent
-    # Check that the inode table is already initialized (ITABLE_ZEROED). In such a grown clone, the kernel's own
-    # initialization would fail a few seconds after the mount, and make the file system read-only.
     device = linux.run("findmnt", "--noheadings", "--output=SOURCE", root).strip()
+    # The clone's first inode table must already be zeroed. Otherwise, the kernel tries to zero it a few seconds after
+    # the mount. That fails in an empty file system that resize2fs has grown, and the volume becomes read-only.
     assert "ITABLE_ZEROED" in linux.run("dumpe2fs", device).partition("Group 0:")[2].splitlines()[0]
     (root / "file").write_text("text")

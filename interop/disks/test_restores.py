@@ -64,7 +64,8 @@ def test_a_pod_waits_for_a_paused_restore_even_after_a_restart_of_the_driver(nod
     linux.run("fallocate", f"--length={len(backup)}", image)
     write_piece(image, backup, 0)
     assert "has not finished restoring" in node.refusal(volume)
-    # Create another volume, so that the driver saves its record of the disk before the restart.
+    # Create another volume, because CreateVolume makes the driver save its state. The restarted driver then loads a
+    # state that was saved during the restore.
     node.create(size=8 * MIB, fs=None)
     node.stop()
     node.start()

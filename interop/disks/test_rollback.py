@@ -8,7 +8,7 @@ import pytest
 from disks.container import Version
 from harness import build
 
-# The releases to roll back to. The test needs pools, which d5bd879 was the first release to have.
+# The releases to roll back to, by commit. They start at d5bd879, the first release that supports pools.
 RELEASES = {commit: Version.released(commit) for commit in build.releases_since("d5bd879")}
 
 

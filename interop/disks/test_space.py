@@ -45,8 +45,8 @@ def test_new_volumes_leave_the_space_that_a_snapshot_makes_necessary(node, fs, r
     node.take_snapshot(volume)
     linux.sync(disk.path)
     if rival == "many at once":
-        # Give the volumes a mount option, to make a race between the CreateVolume calls more likely. The driver needs
-        # time to validate the option before it allocates space.
+        # Give the volumes a mount option. Validating the option slows each CreateVolume call down before it allocates
+        # space, so the calls are more likely to overlap.
         claims = [node.volume("a", size=16 * MIB, mount_options=("noatime",)) for _ in range(8)]
         assert set(together(node.client.create, claims)) == {"OK", "RESOURCE_EXHAUSTED"}
     else:
@@ -89,8 +89,8 @@ def test_a_full_copy_on_xfs_takes_no_more_space_than_its_data(node):
     volume = node.create(size=128 * MIB, fs=None)
     overwrite(node.client.mount(volume), 33 * MIB)
     node.client.unmount(volume)
-    # Fill most of the pool, so that the snapshot must be a full copy. A reflink would need more space, because the
-    # driver then reserves space for overwriting the whole volume.
+    # Leave only 100 MiB of capacity, to force the snapshot to be a full copy, which needs 33 MiB. A reflink (a copy
+    # that shares blocks) would need 128 MiB, because the driver then reserves space for overwriting the whole volume.
     node.create(size=node.client.capacity() - 100 * MIB, fs=None)
     node.take_snapshot(volume)
     [snapshot] = (disk.path / "snapshots").glob("*.img")
@@ -208,8 +208,8 @@ def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in
         file.unlink()
 
     def has_spare_space():
-        # Sync, so that XFS returns the blocks of deleted files to the pool's disk. XFS frees them in the background,
-        # and discards them at the next sync.
+        # Sync the volume, so that the space of its deleted files returns to the pool's disk. XFS frees their blocks in
+        # the background, and discards (trims) them only at the next sync.
         linux.run("sync", "--file-system", root)
         return spare.exists()
 

@@ -14,7 +14,10 @@ from disks.waiting import soon
 
 
 def start_with_raw_volume(node):
-    """Returns the Btrfs disk of a new pool, a raw block volume of 8 MiB that a pod uses, and the volume's image."""
+    """Starts the driver with a pool on a Btrfs disk, and creates and publishes a raw block volume of 8 MiB.
+
+    Returns the disk, the volume, and the path of the volume's image file.
+    """
     node.pools["slow"] = "mnt/slow"
     disk = node.add_disk("mnt/slow", "btrfs")
     node.start()
@@ -25,7 +28,11 @@ def start_with_raw_volume(node):
 
 @contextmanager
 def skipped_fsync(node, image, signal_name):
-    """Makes the next fsync of an image succeed without writing, and signals the driver. Yields strace's log."""
+    """Uses strace to skip the driver's next fsync of the file `image`: the call returns success but syncs nothing.
+
+    At that call, strace also sends the driver the signal `signal_name`, such as "STOP" or "KILL". Yields the path of
+    strace's log file.
+    """
     pid, log = node.process.pid, node.log.with_name("fsyncs")
     options = ["--trace=fsync", f"--trace-path={image}", f"--inject=fsync:retval=0:signal={signal_name}:when=1"]
     with subprocess.Popen(["strace", "-f", "-q", *options, "-o", log, "-p", str(pid)]) as tracer:

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-# The default timeout in seconds. It is long, because the CPU may be busy, and the driver measures its disks only every
-# 10 s.
+# The default timeout in seconds. It is long, because the CPU can be busy, and the driver can take 10 s to notice a
+# change on a disk.
 DEFAULT_TIMEOUT = 30
 
 

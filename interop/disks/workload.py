@@ -1,6 +1,6 @@
 """Generates random concurrent operations on volumes, and retries them as Kubernetes does.
 
-Mounted ext4 volumes are expanded only if root has CAP_SYS_RESOURCE.
+Mounted ext4 volumes are expanded only if the test runs with CAP_SYS_RESOURCE.
 """
 
 import itertools
@@ -37,13 +37,14 @@ class Workload:
         self.host, self.client = layout.host, layout.host.client
         self.images: list[Image] = []
         self.deleted: set[str] = set()
-        # The images whose files the simulated operator is moving or restoring. The workload does not delete these
-        # images, and ListVolumes and ListSnapshots may omit them.
+        # The images whose files the simulated administrator is moving or restoring. The workload does not delete these
+        # images, and ListVolumes and ListSnapshots are allowed to omit them.
         self.under_maintenance: set[Image] = set()
         self.tasks: dict[Image, Task] = {}
         self.threads = futures.ThreadPoolExecutor(2 * MAX_IMAGES)
         self.versions = itertools.count(1)
-        # Each seed chooses its own probabilities for the kinds of volumes and operations.
+        # The probabilities of the kinds of volumes and operations, such as the share of thin volumes. They differ from
+        # seed to seed.
         self.thin_share = random.choice([0, 0, 0.2, 0.6])
         self.raw_share = random.choice([0.2, 0.5, 0.9])
         self.copy_share = random.choice([0.2, 0.6, 0.9])
@@ -81,7 +82,7 @@ class Workload:
     def collect(self, seconds: float) -> bool:
         """Waits up to `seconds` for the running operations, and returns whether all have returned.
 
-        An operation can take longer, for example a write to a volume that is frozen for a snapshot.
+        A timeout can be normal. For example, a write blocks while its volume is frozen for a snapshot.
         """
         _, running = futures.wait([task.future for task in self.tasks.values() if task.future], seconds)
         for image, task in list(self.tasks.items()):
@@ -201,7 +202,8 @@ class Workload:
             try:
                 self.client.expand(image.volume, size)
             except CallError as error:
-                # Do not retry after FAILED_PRECONDITION, because the kubelet retries only when the next pod starts.
+                # Raise the error so that the expansion is retried, except for FAILED_PRECONDITION. After that code, the
+                # kubelet also stops retrying until the next pod starts.
                 if error.code != "FAILED_PRECONDITION":
                     raise
                 self.history.add(f"expand {image.name} is refused: {error}")
@@ -253,8 +255,8 @@ class Workload:
                 image.exists = True
                 image.count_change()
             except CallError as error:
-                # Do not retry after these two final errors. In a cluster, the PVC would be rescheduled or its user
-                # would give up.
+                # Give up if the source is a raw block volume in use, or if the pool is full. In a cluster, the user
+                # would give up or the PVC would be rescheduled. Raise all other errors, so that the call is retried.
                 is_raw_in_use = error.code == "FAILED_PRECONDITION" and "raw block volume in use" in str(error)
                 if error.code != "RESOURCE_EXHAUSTED" and not is_raw_in_use:
                     raise
@@ -293,7 +295,7 @@ class Workload:
         """Records whether writes to this volume need new disk blocks, in which case they may fail on a full disk."""
         if image.volume.thin:
             self.layout.overcommitted.add(image.storage.disk)
-        # Reading the image's extents can fail, for example on a failed disk.
+        # Ignore an OSError, because the image file can be unreadable, for example on a failed disk.
         with suppress(OSError):
             extents = linux.extents(image.file())
             image.needs_blocks |= bool(extents.shared or (extents.holes and image.storage.is_copy))
@@ -301,7 +303,8 @@ class Workload:
     def _may_fail(self, image: Image) -> bool:
         """Returns whether an I/O error in this volume is acceptable.
 
-        It is acceptable if the disk has failed, or if the volume needs new blocks on an overcommitted disk.
+        It is acceptable if the disk has failed. It is also acceptable if the volume needs new disk blocks, and thin
+        volumes or other files might have filled the disk.
         """
         disk = image.storage.disk
         return disk.is_dead or (disk in self.layout.overcommitted and (image.volume.thin or image.needs_blocks))
@@ -317,7 +320,7 @@ class Workload:
 
     def _check_size(self, image: Image) -> None:
         volume, size = image.volume, self._size(image)
-        # A file system may be smaller than its volume, because ext4's journal and inodes take space.
+        # The smallest acceptable size. A file system is smaller than its volume, because its metadata takes space.
         least = volume.size * 0.9 - 5 * MIB if volume.fs else volume.size
         if size < least and not self._may_fail(image):
             self.history.violate("size", f"{image.name}: expected {volume.size // MIB} MiB, got {size // MIB} MiB")
