@@ -30,7 +30,8 @@ DURATION, LAST_PART = 45, 12
 TICK = 0.2
 # The seconds for which the checks must find no problem before the cluster counts as converged
 STABLE_TIME = 3
-# The seconds that the controllers get to clean up a tolerated leak, before the test removes the leak itself
+# How many seconds the test waits before it deletes a leaked disk, attachment or snapshot itself. The test does that
+# only for leaks that the controllers cannot always avoid.
 LEAK_GRACE_PERIOD = 10
 # The maximum seconds that one convergence check may spend waiting for Kubernetes' PV binder
 BINDER_LIMIT = 240

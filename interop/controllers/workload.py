@@ -199,7 +199,8 @@ class Workload:
     def force_delete_attachment(self) -> None:
         attachment = self._pick(ATTACHMENT)
         pv = self.view.get(PV, attachment["spec"]["source"]["persistentVolumeName"])
-        # Usually stop the pod too. A pod that keeps running gets a new VolumeAttachment.
+        # In most cases, stop the pod whose VolumeAttachment this operation deletes. If the pod keeps running,
+        # Kubernetes creates the VolumeAttachment again.
         if self.rng.random() < 0.7:
             self.pods.pop(field(pv, "spec", "claimRef", "uid"), None)
         # Deleting the VolumeAttachment asks the attacher to detach the disk. Record the disk as unmounted first,

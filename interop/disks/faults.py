@@ -98,8 +98,8 @@ class Faults:
     def mount_old_copy(self) -> None:
         if pool_mount := self._healthy_mount():
             now = pool_mount.storage.changes
-            # Find the backups that are outdated for every pool on the disk. Only for these backups can the test expect
-            # that the driver refuses them.
+            # Find the earlier copies of this disk in which every pool lacks a later change. If such a copy is mounted
+            # instead of the disk, the driver must refuse to use the copy.
             if old := [
                 copy for copy in self.copies[pool_mount.storage] if all(copy.changes[key] < now[key] for key in now)
             ]:

@@ -122,8 +122,8 @@ class Operator:
             if not is_drained:
                 self._follow_advice(copied)
         self.checks.check_recovery()
-        # Create a volume in each pool on the new disk. That makes the old disk outdated, so the driver has to refuse
-        # the old disk from now on.
+        # Create a volume in each pool on the new disk. The old disk lacks these volumes, so the driver must refuse the
+        # old disk if it is mounted again.
         for pool in pool_mount.pools:
             probe = self.workload.create(self.host.volume(pool, size=MIB, fs=None))
             self.checks.finish_tasks()

@@ -197,8 +197,8 @@ def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in
     node.client.unmount(volume)
     spare = disk.path / "spare-space"
     refusal = node.refusal(volume)
-    # The mount must either succeed, or fail with an error that explains how to free space. It fails only if replaying
-    # the volume's journal needs new blocks on the full disk.
+    # The mount can fail, because replaying the volume's journal may need space on the full disk. The error must then
+    # advise deleting the pool's reserve file, `spare-space`.
     assert not refusal or "/mnt/disk/spare-space` on the node" in refusal
     spare.unlink()
     node.client.unmount(volume)

@@ -27,7 +27,8 @@ class Operation(ABC):
     method: str
     # The controller capability that the driver needs
     capability: str
-    # The kinds of objects without which the operation fails. The test uses them to cause failures.
+    # The kinds of objects that the operation needs. To make the operation fail, the test deletes such an object for a
+    # while.
     dependencies: tuple[str, ...] = ("Secret",)
     # The Kubernetes kinds, such as VolumeSnapshotClass, that the operation needs in addition to its StorageClass
     other_classes: tuple[str, ...] = ()

@@ -27,10 +27,11 @@ from harness.runner import ComparisonResult
 ROUND_LIMIT = 120
 # A difference is reported only after the recorded requests and objects have not changed for this many seconds.
 SETTLE_TIME = 15
-# The seconds that the controllers get to notice a user's change. This is longer than their longest backoff.
+# How many seconds the test waits for the controllers to notice a user's change. This is longer than their longest
+# backoff.
 NOTICE_TIME = 3
-# The seconds that the controllers get to recover from an injected failure. This allows for a restart and a
-# Lease expiry.
+# How many seconds the test waits for the controllers to recover from an injected failure. This is enough for a restart
+# and a Lease expiry.
 RECOVERY_LIMIT = 60
 # How often an upstream sidecar is allowed to restart before the test fails. Restarts happen on a busy machine, because
 # the sidecar exits if GetPluginInfo takes over a second.
