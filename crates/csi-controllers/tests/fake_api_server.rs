@@ -60,6 +60,8 @@ struct ApiServerState {
     /// with an old etcd does.
     has_old_etcd: bool,
     ignores_streamed_lists: bool,
+    /// The resource whose lists never get beyond their first object, if any.
+    truncated_resource: Option<&'static str>,
     /// The resources, API groups and API versions for which the server returns 404.
     missing_apis: Vec<&'static str>,
     /// The verb and resource of each received request, such as `POST persistentvolumes`.
@@ -218,6 +220,23 @@ impl FakeApiServer {
         self.lock().ignores_streamed_lists = true;
     }
 
+    /// Makes each list of one resource stop after its first object. A page announces the remaining
+    /// objects, and a streamed list lacks its final bookmark.
+    pub(crate) fn truncate_lists(&self, plural: &'static str) {
+        self.lock().truncated_resource = Some(plural);
+    }
+
+    /// Removes an object, and reports its last stored version to the watches. The real API server
+    /// does that when a client removes the last finalizer.
+    pub(crate) fn remove(&self, plural: &str, name: &str) {
+        let mut object = self.get(plural, name).unwrap();
+        let mut state = self.lock();
+        state.objects.retain(|_, stored| *stored != object);
+        object["metadata"]["resourceVersion"] = json!((state.log.len() + 1).to_string());
+        state.log.push(LoggedWrite { plural: plural.to_owned(), event_type: "DELETED", object });
+        self.changed.send_replace(());
+    }
+
     /// Returns the method and path of each request so far that was neither a list nor a watch.
     pub(crate) fn single_object_requests(&self) -> Vec<String> {
         self.lock().single_object_requests.clone()
@@ -370,6 +389,9 @@ impl FakeApiServer {
             }
             let bookmark = json!({"kind": "", "apiVersion": "", "metadata": metadata});
             initial_events.push(json!({"type": "BOOKMARK", "object": bookmark}));
+        }
+        if self.lock().truncated_resource == Some(&plural) {
+            initial_events.truncate(1);
         }
         let initial_lines = stream::iter(initial_events).map(|event| Ok(format!("{event}\n")));
 
@@ -619,6 +641,10 @@ async fn handle_request(
             server.put(plural, new_object)
         }
         ("DELETE", Some(mut object)) => {
+            let options = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+            if !meets_preconditions(&object, &json!({"metadata": options["preconditions"]})) {
+                return error_response(409, "Conflict", "the precondition has failed");
+            }
             object["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
             server.put(plural, object)
         }
@@ -639,7 +665,12 @@ fn list_objects(server: &FakeApiServer, plural: &str, selector: &str) -> Value {
     let version = server.lock().log.len().to_string();
     let mut items = server.list(plural);
     items.retain(|object| matches_label_selector(object, selector));
-    json!({"metadata": {"resourceVersion": version}, "items": items})
+    let mut metadata = json!({"resourceVersion": version});
+    if server.lock().truncated_resource == Some(plural) && items.len() > 1 {
+        metadata["remainingItemCount"] = json!(items.split_off(1).len());
+        metadata["continue"] = json!("more");
+    }
+    json!({"metadata": metadata, "items": items})
 }
 
 /// Stores and returns a new object. Returns `None` if an object with the same name exists.

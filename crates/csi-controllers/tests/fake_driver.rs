@@ -21,7 +21,7 @@ pub(crate) const DRIVER_NAME: &str = "disk.acme.io";
 /// A special driver name. A fake driver that is started with this name does not declare the
 /// capability LIST_SNAPSHOTS.
 pub(crate) const DRIVER_WITHOUT_LIST_SNAPSHOTS: &str = "simple.acme.io";
-/// The name of a fake driver that does not declare the capability CREATE_DELETE_VOLUME.
+/// The name of a fake driver that can create neither volumes nor snapshots.
 pub(crate) const DRIVER_WITHOUT_PROVISIONING: &str = "static.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
@@ -52,7 +52,7 @@ struct FakeDriverState {
     /// The method names of the received calls, such as `CreateVolume`.
     calls: Vec<&'static str>,
     /// The `secrets` field of the latest successful CSI call. Only the calls that create, attach,
-    /// detach or modify a volume, or get or delete a group snapshot, update this field.
+    /// detach, modify or delete a volume, or get or delete a group snapshot, update this field.
     last_secrets: HashMap<String, String>,
     /// The errors that the next calls return, one error for each call.
     errors: VecDeque<Status>,
@@ -61,11 +61,13 @@ struct FakeDriverState {
     size_limit: Option<i64>,
     /// A function that changes the volume in each response of CreateVolume.
     volume_edit: Option<fn(&mut Volume)>,
+    /// A function that runs during the next DeleteVolume call.
+    deletion_hook: Option<Box<dyn FnOnce() + Send>>,
     /// Whether the next ListVolumes call starts a list that never ends, because every page has a
     /// `next_token`.
     has_endless_list: bool,
     /// The values that the fake driver last received for the header `grpc-timeout`, and for the
-    /// request fields `max_entries` and `snapshot_ids`. The key is the name of the header or field.
+    /// request fields `max_entries`, `readonly` and `snapshot_ids`, by the header's or field's name.
     last_request_values: HashMap<&'static str, String>,
 }
 
@@ -86,13 +88,12 @@ impl FakeDriver {
         socket: &Path,
         extra_capabilities: &[ControllerCapability],
     ) -> (Self, oneshot::Sender<()>) {
-        let plugin = Plugin::new(name, "1.2.3").unwrap();
+        let mut plugin = Plugin::new(name, "1.2.3").unwrap();
         let driver = Self {
             state: Arc::default(),
             readiness: plugin.readiness(),
             are_calls_allowed: watch::Sender::new(true),
         };
-        let plugin = plugin.group_controller(driver.clone());
         let mut capabilities = vec![
             ControllerCapability::CreateDeleteVolume,
             ControllerCapability::CreateDeleteSnapshot,
@@ -104,8 +105,9 @@ impl FakeDriver {
             capabilities.retain(|capability| *capability != ControllerCapability::ListSnapshots);
         }
         if name == DRIVER_WITHOUT_PROVISIONING {
-            capabilities
-                .retain(|capability| *capability != ControllerCapability::CreateDeleteVolume);
+            capabilities = vec![ControllerCapability::GetCapacity];
+        } else {
+            plugin = plugin.group_controller(driver.clone());
         }
         let plugin = plugin.controller_with(capabilities, driver.clone());
         let plugin = plugin.node_with([NodeCapability::ExpandVolume], driver.clone());
@@ -120,9 +122,9 @@ impl FakeDriver {
     /// Queues errors for the fake driver. Each of its next calls takes one error from the queue and
     /// returns it.
     ///
-    /// Three calls take only errors with a special message, and otherwise succeed: DeleteVolume takes
-    /// `cannot delete`, ControllerUnpublishVolume takes `cannot detach`, and GetCapacity takes
-    /// `cannot measure`.
+    /// Some calls take only errors with a special message, and otherwise succeed: DeleteVolume and
+    /// DeleteSnapshot take `cannot delete`, ControllerUnpublishVolume takes `cannot detach`, and
+    /// GetCapacity takes `cannot measure`.
     pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
         self.lock().errors.extend(errors);
     }
@@ -187,6 +189,10 @@ impl FakeDriver {
         self.lock().volume_edit = Some(edit);
     }
 
+    pub(crate) fn during_next_delete_volume(&self, action: impl FnOnce() + Send + 'static) {
+        self.lock().deletion_hook = Some(Box::new(action));
+    }
+
     /// Makes the next ListVolumes call start a list that never reaches its last page.
     pub(crate) fn list_endlessly(&self) {
         self.lock().has_endless_list = true;
@@ -216,9 +222,15 @@ impl FakeDriver {
     }
 
     /// Returns the value that the fake driver last received for `field`, which is the header
-    /// `grpc-timeout`, or the request field `max_entries` or `snapshot_ids`.
+    /// `grpc-timeout`, or the request field `max_entries`, `readonly` or `snapshot_ids`.
     pub(crate) fn last_request_value(&self, field: &str) -> String {
         self.lock().last_request_values.get(field).cloned().unwrap_or_default()
+    }
+
+    /// Changes a snapshot in the driver's storage. A missing snapshot is added first.
+    pub(crate) fn edit_snapshot(&self, name: &str, edit: fn(&mut Snapshot)) {
+        self.add_snapshot(name);
+        edit(self.lock().snapshots.get_mut(name).unwrap());
     }
 
     /// Marks an existing snapshot as a member of a group snapshot.
@@ -278,7 +290,11 @@ impl Controller for FakeDriver {
         if let Some(error) = state.errors.pop_front_if(|error| error.message() == "cannot delete") {
             return Err(error);
         }
+        if let Some(hook) = state.deletion_hook.take() {
+            hook();
+        }
         state.volumes.remove(&request.get_ref().volume_id);
+        state.last_secrets = request.into_inner().secrets;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
@@ -289,6 +305,7 @@ impl Controller for FakeDriver {
         let request = self.begin_call("ControllerPublishVolume", request).await?;
         let mut state = self.lock();
         state.last_secrets = request.secrets;
+        state.last_request_values.insert("readonly", request.readonly.to_string());
         state.attached.insert(request.volume_id, request.node_id.clone());
         let publish_context = [("node".to_owned(), request.node_id)].into();
         Ok(Response::new(ControllerPublishVolumeResponse { publish_context }))
@@ -373,6 +390,9 @@ impl Controller for FakeDriver {
         let id = request.into_inner().snapshot_id;
         let mut state = self.lock();
         state.calls.push("DeleteSnapshot");
+        if let Some(error) = state.errors.pop_front_if(|error| error.message() == "cannot delete") {
+            return Err(error);
+        }
         state.snapshots.retain(|_, snapshot| snapshot.snapshot_id != id);
         Ok(Response::new(DeleteSnapshotResponse {}))
     }

@@ -159,3 +159,38 @@ async fn if_the_driver_lacks_list_snapshots_a_snapshot_in_a_group_becomes_ready_
     cluster.driver.unblock_calls();
     eventually("the member is ready", || member_ready_to_use() == Some(true)).await;
 }
+
+#[tokio::test]
+async fn a_member_has_a_restore_size_only_if_the_driver_knows_the_size() {
+    let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await;
+    cluster.driver.edit_snapshot("b", |snapshot| snapshot.size_bytes = 0);
+    cluster.run_controllers();
+    eventually("the group is ready", || content_status(&cluster)["readyToUse"] == true).await;
+    let members = content_status(&cluster)["volumeSnapshotInfoList"].take();
+    assert_eq!(members[0]["restoreSize"], 1 << 30);
+    assert!(members[1]["restoreSize"].is_null());
+}
+
+#[tokio::test]
+async fn a_group_that_has_lost_a_member_does_not_become_ready() {
+    let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
+    let status = json!({
+        "volumeGroupSnapshotHandle": "groupsnapshot-1",
+        "volumeSnapshotInfoList": [{"volumeHandle": "a", "snapshotHandle": "first"}],
+        "readyToUse": false,
+    });
+    cluster.api.patch(CONTENTS, "monday", &json!({"status": status}));
+    cluster.run_controllers();
+    cluster.wait_for_event("GroupSnapshotCreationFailed", "expected snapshot first").await;
+    assert_eq!(content_status(&cluster)["readyToUse"], false);
+}
+
+#[tokio::test]
+async fn a_driver_without_group_snapshots_causes_a_clear_error() {
+    let name = fake_driver::DRIVER_WITHOUT_PROVISIONING;
+    let mut cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
+    cluster.replace_driver(name, &[]);
+    cluster.api.patch(CONTENTS, "monday", &json!({"spec": {"driver": name}}));
+    cluster.run_controllers();
+    cluster.wait_for_event("GroupSnapshotCreationFailed", "does not support group snapshots").await;
+}

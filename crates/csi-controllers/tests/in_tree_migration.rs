@@ -2,22 +2,17 @@
 
 use csi_controllers::Controller::{Attacher, Provisioner, Resizer};
 use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
-use csi_identity::Endpoint;
 use serde_json::json;
 
-use crate::fake_driver::FakeDriver;
 use crate::replaced_objects::{delete_attachment_and_wait, force_delete};
-use crate::{TestCluster, eventually, shared_volumes};
+use crate::{TestCluster, eventually, let_time_pass, shared_volumes};
 
 /// Runs the provisioner, attacher and resizer for a fake driver with the name `driver`, and creates
 /// the PVC `data` whose StorageClass names `plugin` as its provisioner.
 async fn start_with_in_tree_pvc(driver: &str, plugin: &str) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Provisioner).await;
     cluster.options.controllers.extend([Attacher, Resizer]);
-    let socket = cluster.directory.path().join("cloud.sock");
-    cluster.plugin_options.endpoint = Endpoint::from_path(&socket).unwrap();
-    (cluster.driver, cluster.stop_driver) =
-        FakeDriver::start_with_name(driver, &socket, &[ExpandVolume, PublishUnpublishVolume]);
+    cluster.replace_driver(driver, &[ExpandVolume, PublishUnpublishVolume]);
     let zone = "topology.ebs.csi.aws.com/zone";
     cluster.api.patch("nodes", "node-1", &json!({"metadata": {"labels": {zone: "eu-west-1a"}}}));
     let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [zone]}]);
@@ -141,4 +136,18 @@ async fn volumes_of_an_unsupported_in_tree_plugin_get_a_warning_event_and_no_dri
     {
         assert_eq!(cluster.driver.call_count(call), 0);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pvc_of_an_in_tree_plugin_is_provisioned_only_after_its_migration() {
+    let cluster = start_with_in_tree_pvc("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
+    let annotate = |key: &str, value: &str| {
+        let patch = json!({"metadata": {"annotations": {key: value}}});
+        cluster.api.patch("persistentvolumeclaims", "data", &patch);
+    };
+    annotate("volume.kubernetes.io/storage-provisioner", "kubernetes.io/aws-ebs");
+    let_time_pass().await;
+    assert_eq!(cluster.driver.call_count("CreateVolume"), 0);
+    annotate("pv.kubernetes.io/migrated-to", "ebs.csi.aws.com");
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }

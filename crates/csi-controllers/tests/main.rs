@@ -12,7 +12,9 @@
 
 mod api_connection;
 mod api_server_outages;
+mod attachments;
 mod blocked_objects;
+mod deletion;
 mod driver_outages;
 mod expansion;
 mod fake_api_server;
@@ -34,6 +36,7 @@ mod snapshots;
 mod source_protection;
 mod status_causes;
 mod tenant_isolation;
+mod unfinished_volumes;
 mod webhooks;
 
 use std::net::SocketAddr;
@@ -116,6 +119,13 @@ impl TestCluster {
         );
         tokio::spawn(bind_pvcs(cluster.api.clone()));
         cluster
+    }
+
+    /// Replaces the fake driver with a driver that has this name and these additional capabilities.
+    fn replace_driver(&mut self, name: &str, capabilities: &[ControllerCapability]) {
+        let socket = self.directory.path().join("other.sock");
+        (self.driver, self.stop_driver) = FakeDriver::start_with_name(name, &socket, capabilities);
+        self.plugin_options.endpoint = Endpoint::from_path(&socket).unwrap();
     }
 
     /// Configures the controllers for the volumes of all nodes, instead of the local volumes of one.
@@ -357,6 +367,12 @@ async fn crash_at_each_request(
             controllers.abort();
         }
     }
+}
+
+/// Gives the controllers time to act, before a test asserts that they have not acted. Use it only
+/// with a paused clock.
+async fn let_time_pass() {
+    sleep(Duration::from_secs(4)).await;
 }
 
 /// Polls until `condition` is true. Panics with `description` if that takes longer than

@@ -475,9 +475,7 @@ async fn if_the_storage_class_is_replaced_after_a_lost_create_volume_response_th
 async fn a_driver_without_create_delete_volume_gets_neither_call() {
     let mut cluster = TestCluster::start().await;
     let name = crate::fake_driver::DRIVER_WITHOUT_PROVISIONING;
-    let socket = cluster.directory.path().join("static.sock");
-    (cluster.driver, cluster.stop_driver) = crate::FakeDriver::start_with_name(name, &socket, &[]);
-    cluster.plugin_options.endpoint = csi_identity::Endpoint::from_path(&socket).unwrap();
+    cluster.replace_driver(name, &[]);
     cluster.api.patch("storageclasses", "disk", &json!({"provisioner": name}));
     cluster.create_pvc("new", &[]);
     let annotations = json!({"volume.kubernetes.io/storage-provisioner": name});
@@ -520,4 +518,19 @@ async fn a_volume_that_is_too_small_is_deleted_but_an_unknown_size_is_accepted()
     assert!(!cluster.is_bound("data"));
     cluster.driver.edit_created_volumes(|volume| volume.capacity_bytes = 0);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
+}
+
+#[tokio::test]
+async fn delete_volume_is_not_called_for_an_unusable_volume_without_an_id() {
+    let cluster = TestCluster::start().await;
+    cluster.driver.edit_created_volumes(|volume| {
+        volume.capacity_bytes = 1;
+        volume.volume_id.clear();
+    });
+    cluster.run_controllers();
+    cluster.create_pvc("data", &[]);
+    cluster.wait_for_event("ProvisioningFailed", "bytes instead of").await;
+    let events = cluster.event_messages("ProvisioningFailed");
+    assert_eq!(events, ["the volume has 1 bytes instead of 1073741824"]);
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
 }

@@ -29,7 +29,7 @@ fn replace_node(cluster: &TestCluster) {
 }
 
 /// Replaces the PV `data` with a PV of the same name that has the volume handle `restored`.
-fn replace_pv(cluster: &TestCluster) {
+pub(crate) fn replace_pv(cluster: &TestCluster) {
     force_delete(cluster, "persistentvolumes", "data");
     let metadata = json!({"name": "data", "finalizers": ["external-attacher/disk-acme-io"]});
     let csi = json!({"driver": DRIVER_NAME, "volumeHandle": "restored"});
@@ -38,7 +38,7 @@ fn replace_pv(cluster: &TestCluster) {
 }
 
 /// Starts the controllers, and waits until the VolumeAttachment `a` is attached.
-async fn run_until_attached(cluster: &TestCluster) -> tokio::task::AbortHandle {
+pub(crate) async fn run_until_attached(cluster: &TestCluster) -> tokio::task::AbortHandle {
     let controllers = cluster.run_controllers();
     eventually("the volume is attached", || attachment(cluster)["status"]["attached"] == true)
         .await;

@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::fake_api_server::InjectedFault;
-use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
+use crate::{TestCluster, crash_at_each_request, eventually, fake_driver, let_time_pass};
 
 const CONTENTS: &str = "volumesnapshotcontents";
+const FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
 /// The label of a VolumeSnapshotContent that names the node whose snapshotter is responsible.
 const MANAGED_BY_LABEL: &str = "snapshot.storage.kubernetes.io/managed-by";
 /// The key of the annotation and label that a VolumeSnapshotContent has while the outcome of
@@ -223,8 +224,7 @@ async fn delete_snapshot_is_not_called_for_a_pre_provisioned_snapshot_that_belon
     let cluster = start_snapshotter(|content| {
         // The driver returns this snapshot with a differently spelled ID, `id of old`.
         content["spec"]["source"] = json!({"snapshotHandle": "old"});
-        content["metadata"]["finalizers"] =
-            json!(["snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"]);
+        content["metadata"]["finalizers"] = json!([FINALIZER]);
     })
     .await;
     cluster.driver.add_snapshot("old");
@@ -270,4 +270,81 @@ async fn a_rejected_update_of_a_snapshot_status_is_retried_without_calling_creat
     cluster.driver.unblock_calls();
     eventually("the snapshot is ready", || is_ready(&cluster)).await;
     assert_eq!(cluster.driver.call_count("CreateSnapshot"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unready_snapshot_is_polled_and_gets_its_size_and_time_later() {
+    let cluster = start_snapshotter(|_| {}).await;
+    cluster.driver.edit_snapshot("snapshot-1", |snapshot| {
+        snapshot.ready_to_use = false;
+        snapshot.size_bytes = 0;
+    });
+    cluster.run_controllers();
+    let_time_pass().await;
+    let unready = json!({"snapshotHandle": "id of snapshot-1", "readyToUse": false});
+    assert_eq!(content(&cluster)["status"], unready);
+    cluster.driver.edit_snapshot("snapshot-1", |snapshot| {
+        snapshot.ready_to_use = true;
+        snapshot.size_bytes = 7;
+    });
+    eventually("the snapshot is ready", || is_ready(&cluster)).await;
+    assert_eq!(content(&cluster)["status"]["restoreSize"], 7);
+    assert!(content(&cluster)["status"]["creationTime"].is_number());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pre_provisioned_snapshot_is_deleted_only_with_its_volume_snapshot() {
+    let cluster = start_snapshotter(|content| {
+        content["spec"]["source"] = json!({"snapshotHandle": "id of old"});
+        content["metadata"]["finalizers"] = json!([FINALIZER, "acme.io/backup"]);
+    })
+    .await;
+    cluster.driver.add_snapshot("old");
+    cluster.run_controllers();
+    eventually("the snapshot is ready", || is_ready(&cluster)).await;
+    cluster.api.delete(CONTENTS, "monday");
+    let_time_pass().await;
+    assert_eq!(cluster.driver.snapshot_names(), ["old"]);
+    delete_snapshot(&cluster);
+    eventually("the status is cleared", || content(&cluster)["status"] == json!({})).await;
+    assert!(cluster.driver.snapshot_names().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_deletion_is_retried_unless_the_snapshot_is_in_a_group() {
+    for (is_member, calls) in [(true, 1), (false, 2)] {
+        let cluster = start_snapshotter(|_| {}).await;
+        cluster.run_controllers();
+        eventually("the snapshot is ready", || is_ready(&cluster)).await;
+        if is_member {
+            cluster.driver.add_snapshot_to_group("snapshot-1");
+        }
+        cluster.driver.fail_next_calls([Status::invalid_argument("cannot delete")]);
+        delete_snapshot(&cluster);
+        eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
+        assert_eq!(cluster.driver.call_count("DeleteSnapshot"), calls);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_snapshot_refreshes_the_capacity() {
+    let mut cluster = start_snapshotter(|_| {}).await;
+    cluster.options.controllers.push(Controller::Provisioner);
+    cluster.driver.block_calls();
+    cluster.run_controllers();
+    let_time_pass().await;
+    let calls_before = cluster.driver.call_count("GetCapacity");
+    cluster.driver.unblock_calls();
+    let_time_pass().await;
+    assert!(cluster.driver.call_count("GetCapacity") > calls_before);
+}
+
+#[tokio::test]
+async fn a_driver_without_snapshots_causes_a_clear_error() {
+    let name = fake_driver::DRIVER_WITHOUT_PROVISIONING;
+    let mut cluster = start_snapshotter(|content| content["spec"]["driver"] = json!(name)).await;
+    cluster.manage_all_nodes();
+    cluster.replace_driver(name, &[]);
+    cluster.run_controllers();
+    cluster.wait_for_event("SnapshotCreationFailed", "does not support snapshots").await;
 }
