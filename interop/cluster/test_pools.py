@@ -113,8 +113,11 @@ def test_the_kubelet_shows_the_health_of_volumes_and_disks():
     assert "Inaccessible" not in health_of("orphan")
 
     disk.shell(f"umount --lazy {disk.dir}")
-    until("the CSINode shows the fault", lambda: re.search("PoolFast.*is not mounted", storage_health()))
-    until("the other pod shows it", lambda: "is not mounted" in health_of("orphan"))
+    # The kubelet keeps the first message, which it can get before the driver has found the exact cause.
+    message = "pool fast: .*(is not mounted|or been unmounted)"
+    until("the CSINode shows the fault", lambda: re.search(message, storage_health()))
+    assert "PoolFast" in storage_health()
+    until("the other pod shows it", lambda: re.search(message, health_of("orphan")))
     print(health_of("stopped"), health_of("orphan"), storage_health(), sep="\n")
 
     kubectl("delete pod stopped-0 orphan-0 --timeout=60s")
