@@ -39,8 +39,8 @@ def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
     }
     for kind in world.view.kinds:
         for item in world.view.all(kind):
-            # Report a terminating object as "is not deleted". A terminating PV gets the normal check instead, because
-            # Kubernetes keeps a deleted PV as long as its PVC exists.
+            # A terminating object counts as a problem, because it should be gone by now. Only a PV may still be
+            # terminating, because Kubernetes keeps a PV as long as its PVC exists.
             if reason := checks[kind](item) if is_live(item) or kind == PV else "is not deleted":
                 yield Problem("convergence", f"{kind} {reason}: {describe(kind, item)}", (short_name(name(item)),))
     for missing in wanted.keys() - set(map(name, world.view.all(ATTACHMENT))):

@@ -82,8 +82,8 @@ class Faults:
     def step(self) -> None:
         """Updates the long-lasting faults.
 
-        It routes new connections away from an API server that has lost etcd. It also makes an unready driver ready
-        again, some time after the other replica has taken over the Leases.
+        It routes new connections away from an API server that has lost etcd. If one replica's driver is unready, it
+        makes that driver ready again some time after the second replica has become the leader.
         """
         world = self.world
         if not self.plan.loses_etcd:

@@ -125,7 +125,7 @@ def break_device(descriptor: int) -> None:
 
 
 def shut_down(directory: int) -> None:
-    """Stops a file system without writing its journal."""
+    """Forces the file system of an open directory to shut down. Unsynced data is lost, as in a power cut."""
     fcntl.ioctl(directory, FS_IOC_SHUTDOWN, struct.pack("I", SHUTDOWN_NO_LOG_FLUSH))
 
 

@@ -208,8 +208,8 @@ def test_scattered_pages_can_be_rewritten_after_a_snapshot(node):
     node.take_snapshot(volume)
     node.create(size=node.client.capacity(), fs=None)
     write_pages(device, pages, 8192)
-    # Check that the volume can be mounted again and written, although the pool now has less free space than the driver
-    # needs for its reservations.
+    # Check that the volume can be mounted again and written. The driver must allow that, although the pool no longer
+    # has enough free space for overwriting every block that the volume shares with its snapshot.
     node.client.unmount(volume)
     node.restart()
     assert node.client.capacity() == 0

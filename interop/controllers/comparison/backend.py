@@ -152,7 +152,8 @@ class DriverWithTraits(Driver):
         services += ["VOLUME_ACCESSIBILITY_CONSTRAINTS"] if traits.has_topology else []
         services += ["GROUP_CONTROLLER_SERVICE"] if traits.has_groups else []
         super().__init__(name, backend, socket, capabilities=traits.capabilities, services=services)
-        # The method and raw bytes of each request that has fields which our csi.proto does not define
+        # The requests with fields that our csi.proto does not define. Each entry has the method's name, and a JSON
+        # object with the request's bytes in hexadecimal.
         self.requests_with_unknown_fields: list[tuple[str, Json]] = []
 
     def _call(self, method: Any, message: bytes, context: Any) -> bytes:

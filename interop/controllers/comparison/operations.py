@@ -57,7 +57,7 @@ class Operation(ABC):
         """Returns whether the objects have reached the state that the user has last requested."""
 
     def changes(self) -> list[Change]:
-        """Returns the changes that a user can make while the controller retries the operation."""
+        """Returns the ways in which a user can disturb the operation between two retries, such as deleting its PVC."""
         return [self.edit_label, self.delete_object]
 
     def act_as_kubernetes(self) -> None:
