@@ -32,6 +32,16 @@ def newer_releases(module: str, known: Version) -> Iterator[str]:
             return
 
 
+def kubernetes_releases(known: Version) -> Iterator[str]:
+    """Yields a finding for a newer Kubernetes. A caching proxy can have its libraries before Kubernetes itself."""
+    findings = list(newer_releases("k8s.io/kubernetes", known))
+    yield from findings
+    # The libraries of Kubernetes 1.N have the version 0.N.
+    library = proxy.resolve("k8s.io/kubelet", "latest")
+    if not findings and "-" not in library and parse_version(library)[1] > known[1]:
+        yield f"k8s.io/kubelet {library} is released, and we know Kubernetes v{format_version(known)}"
+
+
 def sidecar_releases(sidecar: Sidecar) -> Iterator[str]:
     """Yields a finding if a sidecar's known version is not the version that the tests build, or not the newest."""
     _, known = sidecar.known_versions()

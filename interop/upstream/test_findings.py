@@ -11,7 +11,7 @@ import pytest
 from harness.processes import Failure
 from upstream import flags, protos
 from upstream.facts import CSI_PROTO
-from upstream.releases import newer_releases
+from upstream.releases import kubernetes_releases, newer_releases
 
 MODULE = "example.org/sidecar"
 
@@ -96,3 +96,9 @@ def test_a_change_of_the_protocol_is_found(tmp_path, old, new, finding):
     changed.write_text(CSI_PROTO.read_text().replace(old, new, 1))
     [found] = protos.compare(CSI_PROTO, changed)
     assert finding in found
+
+
+def test_a_new_library_reveals_a_kubernetes_release_that_the_proxy_lacks(modules):
+    modules.update({"k8s.io/kubernetes": "v1.97.3", "k8s.io/kubelet": "v0.98.0"})
+    assert list(kubernetes_releases((1, 97))) == ["k8s.io/kubelet v0.98.0 is released, and we know Kubernetes v1.97"]
+    assert not list(kubernetes_releases((1, 98)))
