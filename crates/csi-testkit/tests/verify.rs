@@ -2,10 +2,17 @@
 
 use std::time::Duration;
 
-use csi_identity::{Endpoint, Options, Plugin};
+use csi_identity::proto::csi::v1::controller_server::Controller;
+use csi_identity::proto::csi::v1::controller_service_capability::{Rpc, Type, rpc};
+use csi_identity::proto::csi::v1::{
+    ControllerGetCapabilitiesRequest, ControllerGetCapabilitiesResponse,
+    ControllerServiceCapability,
+};
+use csi_identity::{Endpoint, Listener, Options, Plugin};
 use csi_testkit::verify::{Problem, Profile};
 use csi_testkit::{FakePlugin, Fault, ObserveOptions, Report, observe, verify};
 use futures_util::future::{join_all, pending};
+use tonic::{Request, Response, Status};
 
 #[tokio::test]
 async fn verify_command_reports_the_expected_rule_violations_for_each_simulated_driver_bug() {
@@ -54,4 +61,30 @@ async fn a_driver_built_with_the_csi_identity_crate_passes_the_conformance_check
     };
     report.strict = true;
     report.assert_passed();
+}
+
+#[tokio::test]
+async fn a_declared_get_node_info_has_to_be_implemented() {
+    struct EmptyController;
+    #[tonic::async_trait]
+    impl Controller for EmptyController {
+        async fn controller_get_capabilities(
+            &self,
+            _: Request<ControllerGetCapabilitiesRequest>,
+        ) -> Result<Response<ControllerGetCapabilitiesResponse>, Status> {
+            let rpc = Rpc { r#type: rpc::Type::GetNodeInfo.into() };
+            let capabilities = vec![ControllerServiceCapability { r#type: Some(Type::Rpc(rpc)) }];
+            Ok(Response::new(ControllerGetCapabilitiesResponse { capabilities }))
+        }
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
+    let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().controller(EmptyController);
+    let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
+    tokio::spawn(plugin.serve(listener, pending()));
+    let options = ObserveOptions { empty_requests: true, ..Default::default() };
+    let report = Report::new(&observe(&endpoint, &options).await.unwrap(), Profile::Kubernetes);
+    let row = report.rows.iter().find(|row| row.rule.id == "CSI-ID-053").unwrap();
+    assert!(matches!(row.result, Err(Problem::Failed(_))), "{report}");
 }

@@ -67,6 +67,7 @@ const CONTROLLER_RPCS: &[(ControllerRpc, &[&str])] = &[
     (ControllerRpc::GetSnapshot, &["Controller/GetSnapshot"]),
     (ControllerRpc::GetVolumeHealth, &["Controller/ControllerGetVolumeHealth"]),
     (ControllerRpc::ListVolumeHealth, &["Controller/ControllerListVolumeHealth"]),
+    (ControllerRpc::GetNodeInfo, &["Controller/ControllerGetNodeInfo"]),
 ];
 
 /// The RPCs that a driver has to implement for each capability of the Node service.
