@@ -119,11 +119,14 @@ async fn registrar_registers_a_driver_with_the_kubelet_and_removes_the_registrat
     let node = TestNode::new();
     let mut agent = node.start_agent(node.agent_options()).await;
     let _plugin = node.serve_plugin_with_node_id("node-1");
-    agent.wait_for(RegistrationState::WaitingForKubelet).await;
+    let waiting = agent.wait_for(RegistrationState::WaitingForKubelet).await;
+    assert!(waiting.to_string().starts_with("waiting_for_kubelet: no kubelet"), "{waiting}");
     let (info, _) = node.get_info().await;
     assert_eq!((&*info.r#type, &*info.name), ("CSIPlugin", "disk.acme.io"));
     assert_eq!(info.endpoint, node.driver_socket().path().to_str().unwrap());
     assert_eq!(info.supported_versions, ["1.0.0"]);
+    wait_until(async || agent.status.borrow().reason != waiting.reason).await;
+    assert_eq!(agent.status.borrow().since, waiting.since);
 
     node.notify_registration_status("").await;
     let status = agent.wait_for(RegistrationState::Registered).await;

@@ -9,6 +9,8 @@ use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
 use csi_identity::proto::csi::v1::node_server::{Node as NodeService, NodeServer};
 use csi_identity::proto::csi::v1::*;
 use csi_identity::{Agent, AgentOptions, Listener, Readiness, RegistrationState, ServeOptions};
+use tokio::io::copy_bidirectional;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -25,6 +27,10 @@ enum Behaviour {
     SucceedsAfter(Duration),
     /// The method immediately returns INTERNAL.
     Fails,
+    /// The method returns INTERNAL after this delay.
+    FailsAfter(Duration),
+    /// The method returns UNIMPLEMENTED.
+    IsMissing,
     /// The first call of the method hangs, and later calls succeed immediately.
     HangsOnce,
     /// The method panics, so the server resets the call.
@@ -63,6 +69,11 @@ impl SlowDriver {
             match self.behaviour {
                 Behaviour::SucceedsAfter(delay) => sleep(delay).await,
                 Behaviour::Fails => return Err(Status::internal("login failed")),
+                Behaviour::FailsAfter(delay) => {
+                    sleep(delay).await;
+                    return Err(Status::internal("login failed"));
+                }
+                Behaviour::IsMissing => return Err(Status::unimplemented("")),
                 Behaviour::Panics => panic!("on purpose"),
                 Behaviour::HangsOnce => {
                     if self.call_times.lock().unwrap().len() == 1 {
@@ -161,8 +172,8 @@ async fn by_default_a_driver_that_is_not_ready_is_registered_after_30_seconds() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn kubelet_registration_retries_a_failing_probe_or_node_get_info_call_with_growing_delays() {
-    for method in ["Probe", "NodeGetInfo"] {
+async fn kubelet_registration_retries_a_failing_call_with_growing_delays() {
+    for method in ["GetPluginInfo", "Probe", "NodeGetInfo"] {
         let node = TestNode::new();
         let driver = SlowDriver::start(&node, method, Behaviour::Fails);
         tokio::spawn(bind_agent(&node, true).await.run_until(pending()));
@@ -246,4 +257,59 @@ async fn a_registrar_that_imitates_upstream_stops_if_the_driver_resets_get_plugi
     let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
     let error = timeout(TEST_TIMEOUT, agent.run_until(pending())).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("no answer: "), "{error}");
+}
+
+#[tokio::test]
+async fn a_driver_without_probe_is_registered_without_a_wait() {
+    let node = TestNode::new();
+    SlowDriver::start(&node, "Probe", Behaviour::IsMissing);
+    let agent = bind_agent(&node, true).await;
+    let status = agent.status().unwrap();
+    tokio::spawn(agent.run_until(pending()));
+    wait_until(async || status.borrow().state == RegistrationState::WaitingForKubelet).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registrar_that_imitates_upstream_leaves_a_failing_node_get_info_to_the_kubelet() {
+    let node = TestNode::new();
+    let driver = SlowDriver::start(&node, "NodeGetInfo", Behaviour::Fails);
+    let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
+    let status = agent.status().unwrap();
+    tokio::spawn(agent.run_until(pending()));
+    let start = Instant::now();
+    wait_until(async || start.elapsed() > Duration::from_secs(5)).await;
+    assert_eq!(status.borrow().state, RegistrationState::WaitingForKubelet);
+    assert_eq!(driver.call_times.lock().unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_node_get_info_that_then_fails_does_not_withdraw_the_registration() {
+    let node = TestNode::new();
+    let driver =
+        SlowDriver::start(&node, "NodeGetInfo", Behaviour::FailsAfter(Duration::from_secs(6)));
+    let agent = bind_agent(&node, true).await;
+    let status = agent.status().unwrap();
+    tokio::spawn(agent.run_until(pending()));
+    let start = Instant::now();
+    wait_until(async || start.elapsed() > Duration::from_secs(8)).await;
+    assert_eq!(status.borrow().state, RegistrationState::WaitingForKubelet);
+    assert_eq!(driver.call_times.lock().unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_driver_that_keeps_closing_its_connection_is_checked_once_per_second() {
+    let backend = TestNode::new();
+    let driver =
+        SlowDriver::start(&backend, "NodeGetInfo", Behaviour::SucceedsAfter(Duration::ZERO));
+    let node = TestNode::new();
+    let proxy = UnixListener::bind(node.driver_socket().path()).unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = proxy.accept().await {
+            let mut server = UnixStream::connect(backend.driver_socket().path()).await.unwrap();
+            let copy = async move { copy_bidirectional(&mut client, &mut server).await };
+            tokio::spawn(timeout(Duration::from_millis(400), copy));
+        }
+    });
+    tokio::spawn(bind_agent(&node, true).await.run_until(pending()));
+    assert!(driver.time_for_calls(5).await > Duration::from_secs(3));
 }

@@ -233,3 +233,14 @@ async fn volume_without_fs_type_is_formatted_with_the_default_filesystem_of_the_
     node_client::NodeClient::new(channel).node_stage_volume(request).await.unwrap();
     assert_eq!(node.sh("blkid -p -o value -s TYPE disk"), "xfs");
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_check_of_a_blank_disk_does_not_read_beyond_its_end() {
+    let mut node = node_with_unknown_record("ext4");
+    // The check reads at each power of two, and this size is one.
+    node.sh("mkdir small; truncate --size=64M small/image");
+    node.attach_loop_device("small/image");
+    node.stage().await.unwrap();
+    assert_eq!(node.sh("blkid -p -o value -s TYPE disk"), "ext4");
+}

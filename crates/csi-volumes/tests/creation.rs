@@ -286,3 +286,31 @@ async fn a_node_local_driver_creates_volumes_and_reports_capacity_only_for_its_o
         assert_eq!(response.get_ref().available_capacity, expected);
     }
 }
+
+#[tokio::test]
+async fn a_source_with_an_empty_id_is_rejected() {
+    let server = TestServer::start().await;
+    for volume_content_source in [from_volume(""), from_snapshot("")] {
+        let request = CreateVolumeRequest { volume_content_source, ..create_request("a") };
+        assert_fails(server.create(request).await, Code::InvalidArgument, "has no volume ID");
+    }
+}
+
+#[tokio::test]
+async fn a_larger_request_does_not_grow_a_returned_clone() {
+    let server = TestServer::start().await;
+    server.create(create_request("a")).await.unwrap();
+    let volume_content_source = from_volume("id-a");
+    let mut request = CreateVolumeRequest { volume_content_source, ..create_request("b") };
+    server.create(request.clone()).await.unwrap();
+    request.capacity_range = at_least(64 * MIB);
+    assert_fails(server.create(request).await, Code::AlreadyExists, "another size");
+}
+
+#[tokio::test]
+async fn a_failed_check_of_an_existing_volume_is_transient() {
+    let server = TestServer::start().await;
+    server.create(create_request("a")).await.unwrap();
+    server.driver.state().cannot_check_access = true;
+    assert_fails(server.create(create_request("a")).await, Code::Unavailable, "cannot check");
+}

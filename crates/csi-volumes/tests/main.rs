@@ -5,6 +5,7 @@
 
 mod capabilities;
 mod creation;
+mod detachment;
 mod memory_driver;
 mod random;
 mod remote;

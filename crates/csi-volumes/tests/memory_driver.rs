@@ -34,6 +34,8 @@ pub(crate) struct MemoryState {
     pub(crate) cannot_find: bool,
     /// Whether every `delete_volume` fails with INTERNAL.
     pub(crate) cannot_delete: bool,
+    /// Whether every `check_access` fails with INTERNAL.
+    pub(crate) cannot_check_access: bool,
 }
 
 /// A way in which the fake driver misbehaves in its next creation.
@@ -127,6 +129,9 @@ impl Volumes for MemoryDriver {
         _: Option<&Volume>,
         _: &Call,
     ) -> Result<(), Status> {
+        if self.state().cannot_check_access {
+            return Err(Status::internal("cannot check"));
+        }
         match access.mount_options.first() {
             Some(option) => Err(Status::invalid_argument(format!("unknown option {option}"))),
             None => Ok(()),

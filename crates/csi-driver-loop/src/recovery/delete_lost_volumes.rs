@@ -155,6 +155,7 @@ fn deletion_change(cluster: &ClusterState, object: &ApiObject) -> Change {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::recovery::cluster_state::MOVE_DATA_KEY;
     use crate::recovery::test_cluster::{
         StateEdit, check_interruptions, cluster_with_nodes, plan_lines,
     };
@@ -295,6 +296,21 @@ mod tests {
                 plan_lines(plan_with_lost_disk(&cluster))[0].contains("default/monday"),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn an_interrupted_move_is_mentioned_only_for_its_own_node() {
+        let pv = cluster_with_missing_disk().edit(ObjectKind::Pv, "pvc-1").to_string();
+        let mut cluster = cluster_with_nodes(&["node-1", "node-2"]);
+        let metadata = json!({"namespace": "default", "name": "move"});
+        cluster
+            .add(ObjectKind::ConfigMap, json!({"metadata": metadata, "data": {MOVE_DATA_KEY: pv}}));
+        for (node, expected) in [
+            ("node-1", "skip PV pvc-1: finish `csi-driver-loop move-volumes --from node-1` first"),
+            ("node-2", "note: no PV or snapshot of this driver is on a node named node-2"),
+        ] {
+            assert_eq!(plan_lines(plan(&cluster, node, &[])), ["nothing to change", expected]);
         }
     }
 

@@ -699,6 +699,15 @@ mod tests {
     }
 
     #[test]
+    fn a_retry_after_a_refusal_gets_a_new_socket_if_the_kubelet_never_decides() {
+        let mut simulation = Simulation::new([driver_up(), refused(1)]);
+        simulation.advance_to_timer();
+        simulation.handle(get_info(2));
+        assert_eq!(simulation.advance_to_timer(), DECISION_TIMEOUT);
+        assert_eq!(simulation.state(), (RegistrationState::WaitingForKubelet, Some(3)));
+    }
+
+    #[test]
     fn failed_creation_of_the_registration_socket_is_retried_every_second() {
         let mut simulation = Simulation::new([driver_up(), blocked()]);
         for socket in 2..5 {

@@ -60,6 +60,7 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a transient error deletes nothing", "ACCEPTED, pending > poll a, complete > finish a, Unavailable > fail Unavailable"),
     ("a new volume does not fit", "ACCEPTED, pending > poll a, complete > finish a, AlreadyExists > delete a, done > fail Internal"),
     ("another request does not fit", "ACCEPTED, Aborted > fail Aborted, other-call > find a, pending > poll a, complete > finish a, AlreadyExists > leak a AlreadyExists"),
+    ("the last request owns a new volume", "REQUESTED, Unavailable > fail Unavailable, other-call > search, no-id > prepare, done > create 0, created a pending > find a, Aborted > fail Aborted, other-call > find a, pending > poll a, complete > finish a, AlreadyExists > delete a"),
     ("a returned volume does not fit", "EXISTING, done > return, other-call > find a, complete > finish a, AlreadyExists > fail AlreadyExists"),
     ("a failed volume is replaced", "ACCEPTED, failed > delete a, done > fail Internal, call > search, no-id > prepare, done > create 1"),
     ("a slow deletion", "ACCEPTED, failed > delete a, Aborted > fail Unavailable, call > find a, pending > poll a, missing > search, no-id > fail Internal"),
@@ -74,6 +75,7 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a retry gets its refusal once", "REFUSED, call > search, no-id > fail ResourceExhausted, call > search, no-id > prepare, done > create 1"),
     ("another request gets no old refusal", "REFUSED, other-call > search, no-id > prepare, done > create 1"),
     ("a token with a lost response survives one refusal", "REQUESTED, Unavailable > fail Unavailable, REFUSED, other-call > search, no-id > prepare, done > create 0, OutOfRange > search, no-id > fail OutOfRange, call > search, no-id > prepare, done > create 1"),
+    ("a conflict always spends the token", "REQUESTED, Unavailable > fail Unavailable, REQUESTED, AlreadyExists > search, no-id > fail AlreadyExists, call > search, no-id > prepare, done > create 1"),
     ("an HTTP 500 keeps the token", "REQUESTED, Internal > search, no-id > fail Internal, REQUESTED"),
     ("an HTTP 401 keeps the token", "REQUESTED, Unauthenticated > search, no-id > fail Unauthenticated, REQUESTED"),
     ("a missing source keeps the token", "call > search, no-id > prepare, NotFound > search, no-id > fail NotFound, REQUESTED"),
@@ -83,6 +85,7 @@ const REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("a secret expires", "REQUESTED, Unavailable > fail Unavailable, call > search, Unauthenticated > fail Unavailable"),
     ("a failed search", "call > search, Internal > fail Unavailable"),
     ("an old ID may be reused", "ACCEPTED, Aborted > fail Aborted, wait 601, call > find a, failed > search, no-id > prepare"),
+    ("a confirmed ID stays returned", "EXISTING, done > return, wait 601, call > find a, failed > search, id a > find a, failed > fail Internal"),
     ("an old ID is confirmed", "EXISTING, Aborted > fail Aborted, wait 601, call > find a, failed > search, id a > find a, failed > leak a Internal"),
 ];
 
@@ -94,6 +97,8 @@ const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     ("the ID was free", "call > search, id a > find a, missing > prepare, done > create 0, created a complete > finish a, InvalidArgument > delete a"),
     ("a response proves nothing", "REQUESTED, created a complete > finish a, InvalidArgument > leak a InvalidArgument"),
     ("a failed response is checked", "REQUESTED, created a failed > find a, failed > delete a, done > fail Internal"),
+    ("an ID from the backend may appear late", "ACCEPTED, missing > poll a"),
+    ("an ID from the name appears at once", "call > search, id a > find a, missing > prepare, done > create 0, created a pending > find a, missing > fail Aborted"),
     ("an unexpected ID", "call > search, id a > find a, missing > prepare, done > create 0, created b complete > leak b Internal, call > find b"),
     ("a step is left", "RESUMED, created a unfinished > fail Aborted"),
     ("an error leaves a part", "RESUMED, Internal > find a, unfinished > delete a, done > fail Internal"),
@@ -104,6 +109,7 @@ const NON_REMOTE_VOLUMES: &[(&str, &str)] = &[
     // Duplicates
     ("the later volume is complete", "RESUMED, created b complete > find-duplicate a, complete > delete-duplicate a, done > find b"),
     ("the earlier volume stalls", "STALLED, unfinished > delete-duplicate b, done > find a, unfinished > poll a, wait 301, unfinished > delete a, done > fail Aborted"),
+    ("a second volume may stall twice as long", "RESUMED, Internal > find a, unfinished > delete a, done > fail Internal, call > search, id a > find a, unfinished > prepare, done > create 1, created b unfinished > find-duplicate b, missing > find a, wait 599, unfinished > poll a, wait 2, unfinished > delete a"),
     ("a duplicate may have data", "STALLED, complete > leak b Unavailable, call > find a"),
     ("a duplicate is not deleted later", "STALLED, unfinished > delete-duplicate b, Unavailable > leak b Unavailable, call > find a"),
     ("a returned volume is not a duplicate", "EXISTING, done > return, call > find a, unfinished > prepare, done > create 0, created b complete > find-duplicate b"),
