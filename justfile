@@ -46,6 +46,11 @@ test *OPTIONS:
 more-tests:
     scripts/more-tests
 
+# Checks that the tests notice a broken guard; takes hours, so choose a part with `just mutants --file PATH`
+[positional-arguments]
+mutants *OPTIONS:
+    scripts/mutants "$@"
+
 # The tests of csi-node and csi-driver-loop on Debian's kernels 6.1 and 6.12, under QEMU
 [positional-arguments]
 kernels *OPTIONS:
