@@ -548,7 +548,7 @@ async fn the_kubeconfig_exec_plugin_runs_only_once_for_all_api_clients_of_the_co
     cluster.options.api_server.as_mut().unwrap().auth_info = user;
     cluster.run_controllers();
     crate::eventually("the PVCs are listed", || {
-        cluster.api.request_count("GET persistentvolumeclaims") > 0
+        cluster.api.request_count("WATCH persistentvolumeclaims") > 0
     })
     .await;
     assert_eq!(cluster.api.last_headers()["authorization"], "Bearer fresh");

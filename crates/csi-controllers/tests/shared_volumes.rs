@@ -513,8 +513,8 @@ async fn an_outdated_pending_pvc_in_a_watch_does_not_recreate_a_deleted_volume_m
     let spec = json!({"csi": {"driver": DRIVER_NAME, "volumeHandle": "vol-1"}});
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
     cluster.run_controllers();
-    // The first GET request is the initial list.
-    eventually("the PV is read", || cluster.api.request_count("GET persistentvolumes") > 1).await;
+    eventually("the PV is read", || cluster.api.single_object_requests().concat().contains(&name))
+        .await;
     cluster.api.stall_watches(Some("persistentvolumeclaims"));
     let label = json!({"metadata": {"labels": {"app": "shop"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &label);
