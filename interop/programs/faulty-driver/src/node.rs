@@ -122,7 +122,11 @@ impl Node for Driver {
             return Err(Status::internal("mount: exit status 32"));
         }
         self.pause(UnpublishDeletesFiles);
-        self.pause(UnpublishDeletesVolume);
+        if self.has(UnpublishDeletesVolume) {
+            // The concurrent calls must overlap in the first round, even on a busy machine. A
+            // second staging mount can end the test after that round.
+            std::thread::sleep(std::time::Duration::from_millis(500));
+        }
         let mut options = if self.has(IgnoresOptions) { Vec::new() } else { mount.mount_flags };
         options
             .push(if request.readonly && !self.has(IgnoresReadonly) { "ro" } else { "rw" }.into());
