@@ -73,7 +73,7 @@ class Pod:
     def sidecar(self, role: str, *flags: str, upstream: bool = False) -> Container:
         """Starts the sidecar `csi-ROLE`, such as csi-provisioner.
 
-        `upstream` selects upstream's binary instead of ours.
+        With `upstream`, it runs the upstream sidecar instead of csi-identity.
         """
         program = (BUILT if upstream else OURS.parent) / f"csi-{role}"
         return self._start(role, program, f"--csi-address={self.socket}", *flags)

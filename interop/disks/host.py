@@ -40,7 +40,7 @@ class Host:
         self.client = Client(PLUGIN / "csi.sock", KUBELET)
         self.process: subprocess.Popen[bytes] | None = None
         # A random string that is part of each volume's name, and so of its image file's name. The test uses it to
-        # distinguish its own loop devices from those of other tests on the same machine.
+        # distinguish its own loop devices from the loop devices of other tests on the same machine.
         self.mark = f"{os.environ['DISKS_MARK']}-{os.urandom(2).hex()}-{os.urandom(2).hex()}"
         self.disks: list[Disk] = []
         self._groups: list[int] = []
