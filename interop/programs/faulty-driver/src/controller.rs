@@ -1,7 +1,6 @@
 //! The Controller service of the faulty driver, which copies volumes and snapshots with `cp`.
 
 use std::fs;
-use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 
 use csi_identity::proto::csi::v1::controller_server::Controller;
@@ -11,7 +10,7 @@ use csi_identity::proto::csi::v1::*;
 use tonic::{Request, Response, Status};
 
 use crate::Fault::*;
-use crate::{CONTROLLER, DEVICE, Driver};
+use crate::{CONTROLLER, DEVICE, Driver, sleep};
 
 type Answer<T> = Result<Response<T>, Status>;
 

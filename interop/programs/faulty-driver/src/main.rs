@@ -11,10 +11,12 @@ mod node;
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use csi_identity::{ControllerCapability, NodeCapability, Plugin, VolumeExpansion};
 use csi_node::run;
+use tokio::task::block_in_place;
 use tonic::Status;
 
 #[derive(Parser)]
@@ -116,7 +118,7 @@ struct Driver {
     fault: Fault,
 }
 
-#[tokio::main(worker_threads = 8)]
+#[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let Args { plugin: options, dir, fault } = Args::parse();
     let dir = if fault == Fault::DataInHome { std::env::var("HOME")?.into() } else { dir };
@@ -187,7 +189,17 @@ impl Driver {
     /// Runs a shell script in the driver's directory, and returns its output. The script gets the
     /// arguments as `$1`, `$2` and so on.
     fn sh(&self, script: &str, arguments: &[&str]) -> Result<String, Status> {
-        run(Command::new("sh").args(["-ec", script, "sh"]).args(arguments).current_dir(&self.dir))
+        let mut command = Command::new("sh");
+        command.args(["-ec", script, "sh"]).args(arguments).current_dir(&self.dir);
+        block_in_place(|| run(&mut command))
             .inspect_err(|error| eprintln!("a script has failed: {}", error.message()))
     }
+}
+
+/// Delays the current call, while the driver accepts other calls.
+///
+/// A plain sleep can block the only thread that polls the socket. Concurrent calls would then run
+/// one after the other, and hide the race that a test looks for.
+fn sleep(duration: Duration) {
+    block_in_place(|| std::thread::sleep(duration));
 }

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::thread::sleep;
 use std::time::Duration;
 
 use csi_identity::Mounts;
@@ -14,7 +13,7 @@ use csi_identity::proto::csi::v1::*;
 use tonic::{Request, Response, Status};
 
 use crate::Fault::*;
-use crate::{DEVICE, Driver, NODE};
+use crate::{DEVICE, Driver, NODE, sleep};
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -122,11 +121,7 @@ impl Node for Driver {
             return Err(Status::internal("mount: exit status 32"));
         }
         self.pause(UnpublishDeletesFiles);
-        if self.has(UnpublishDeletesVolume) {
-            // The concurrent calls must overlap in the first round, even on a busy machine. A
-            // second staging mount can end the test after that round.
-            std::thread::sleep(std::time::Duration::from_millis(500));
-        }
+        self.pause(UnpublishDeletesVolume);
         let mut options = if self.has(IgnoresOptions) { Vec::new() } else { mount.mount_flags };
         options
             .push(if request.readonly && !self.has(IgnoresReadonly) { "ro" } else { "rw" }.into());
@@ -227,10 +222,10 @@ impl Node for Driver {
 }
 
 impl Driver {
-    /// Sleeps for 50 ms if the driver has this fault, so that a test reliably hits the race.
+    /// Sleeps for 250 ms if the driver has this fault, so that a test reliably hits the race.
     fn pause(&self, fault: crate::Fault) {
         if self.has(fault) {
-            sleep(Duration::from_millis(50));
+            sleep(Duration::from_millis(250));
         }
     }
 }
