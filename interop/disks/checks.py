@@ -79,8 +79,8 @@ class Checks:
         self._eventually("recovery", self._pool_faults)
         self.check_safety()
         overcommitted = [image for image in self.workload.volumes() if image.storage.disk in self.layout.overcommitted]
-        # Stop the pods whose volumes needed new blocks while the disk was possibly full. A background write may have
-        # failed before the pod noticed it, and such a volume works again only after a new mount.
+        # Stop the pods whose writes may have failed on a full disk. A write can fail in the background, so the pod may
+        # not have seen an error yet. After such a failure, the volume must be mounted again before it works.
         self.end_pods([image for image in overcommitted if image.volume.thin or image.needs_blocks])
         for pool_mount in self.layout.pool_mounts:
             with suppress(CallError):
@@ -93,9 +93,10 @@ class Checks:
         self._eventually("leaks", self._leaks, 15)
 
     def capacity(self) -> None:
-        """Fills each pool with a volume of the size that GetCapacity reports, then overwrites the other thick volumes.
+        """Checks that GetCapacity reports the space that is really available. Call it after `check_recovery`.
 
-        Both steps must succeed. Call this method after `check_recovery`.
+        First, this method fills each pool with one volume of the reported size. Then it overwrites all other thick
+        volumes. Those writes must succeed even in a full pool, because the driver reserves space for thick volumes.
         """
         workload, fillers = self.workload, []
         for pool in self.host.pools:

@@ -106,7 +106,7 @@ class Client:
         return self.target_path(volume) / "data" if volume.fs else self.target_path(volume)
 
     def mount(self, volume: Volume) -> Path:
-        """Stages and publishes a volume, and returns its `data_path`."""
+        """Stages and publishes a volume, and returns the path of the file or device to which a pod writes."""
         self.staging_path(volume).mkdir(parents=True, exist_ok=True)
         self.target_path(volume).parent.mkdir(parents=True, exist_ok=True)
         self.call("NodeStageVolume", **self._staged(volume))

@@ -17,7 +17,7 @@ def namespaces():
 
 @pytest.fixture
 def node(namespaces, request, tmp_path):
-    """A node whose driver has not started yet. A test sets `node.pools` and adds disks first."""
+    """A simulated node whose driver is not running yet. Set `node.pools` and add disks, then call `node.start()`."""
     node = Node(tmp_path / "driver.log", {})
     yield node
     if node.log.exists():

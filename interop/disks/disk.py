@@ -74,10 +74,10 @@ class Disk:
         linux.mount(self.path / directory, at, flags=linux.MS_BIND)
 
     def die(self, *, silently: bool = False) -> None:
-        """Makes all reads and writes fail until `reconnect`. Unsynced data is lost.
+        """Simulates a disk failure. Unsynced data is lost, and all reads and writes fail until `reconnect` is called.
 
-        Unless `silently` is set, this method also shuts an ext4 file system down, as the kernel does when a disk is
-        unplugged. Without the shutdown, ext4 could retry a failed write forever.
+        On ext4, this method also shuts down the file system, as the kernel does when a disk is unplugged. Otherwise,
+        ext4 could retry a failed write forever. `silently=True` skips the shutdown.
         """
         if self.is_dead:
             return
@@ -106,8 +106,8 @@ class Disk:
     def occupy(self, name: str, leave: int) -> None:
         """Fills the disk with the file `name`, until only `leave` bytes are free or an allocation fails."""
         with (self.path / name).open("ab") as file:
-            # Start the file with a 1 MiB hole, to make it a sparse file. When a test copies the disk's files, `cp` then
-            # skips this file's unwritten blocks.
+            # Leave the first 1 MiB unallocated, so that `cp` treats the file as sparse. When a test copies the disk's
+            # files, `cp` then skips this file's empty blocks instead of copying them.
             file.truncate(max(file.tell(), MIB))
             for step in (64 * MIB, 4 * MIB, MIB // 4, 4096):
                 with suppress(OSError):

@@ -24,9 +24,9 @@ class Faults:
         self.is_fault_free = True
 
         def some(*faults: Fault) -> list[Fault]:
-            """Returns a random subset of `faults`, in which some are repeated to make them more likely.
+            """Returns a random selection of `faults` for this run. A fault that is listed repeatedly occurs more often.
 
-            If every seed used all faults, one fault could always hide the effects of another.
+            Runs omit some faults, because one fault can hide a bug that another fault would reveal.
             """
             return [fault for fault in faults for _ in range(random.choice([0, 0, 1, 1, 3]))]
 
@@ -38,8 +38,9 @@ class Faults:
     def end_all(self) -> None:
         """Removes the cause of each fault, and checks that the driver recovers."""
         self.history.add("all faults end")
-        # Mount the working disks first, and the failed disks last. Repairing a failed disk waits for all running
-        # operations, and a write to a frozen volume can hang until that volume's disk is mounted again.
+        # Mount the working disks before repairing the failed disks, to avoid a deadlock. A repair waits for all running
+        # operations. One of them can be a write to a volume that the driver has frozen for a snapshot. If that volume's
+        # disk is unmounted, the write can block until the disk is mounted again.
         for pool_mount in sorted(self.layout.removable(), key=lambda pool_mount: pool_mount.storage.disk.is_dead):
             self._restore_disk(pool_mount)
         for disk in list(self.layout.overcommitted):
@@ -98,8 +99,8 @@ class Faults:
     def mount_old_copy(self) -> None:
         if pool_mount := self._healthy_mount():
             now = pool_mount.storage.changes
-            # Find the earlier copies of this disk in which every pool lacks a later change. If such a copy is mounted
-            # instead of the disk, the driver must refuse to use the copy.
+            # Find the outdated copies of this disk. A copy counts as outdated if every pool on the disk has changed
+            # since the copy was made. The driver must refuse to use such a copy.
             if old := [
                 copy for copy in self.copies[pool_mount.storage] if all(copy.changes[key] < now[key] for key in now)
             ]:
@@ -112,7 +113,10 @@ class Faults:
     # Faults that are injected between batches of CSI calls
 
     def back_up(self) -> None:
-        """Copies a disk's pools while their pods run, so that `mount_old_copy` can later mount the outdated copy."""
+        """Copies the pools of a random disk to a new disk, without stopping any pod.
+
+        Later, `mount_old_copy` can mount this copy in place of the original disk.
+        """
         pool_mount = self._healthy_mount()
         if pool_mount and len(self.copies[pool_mount.storage]) < 2 and self.workload.collect(5):
             # The copy can fail if the driver deletes one of its temporary files meanwhile.
@@ -146,8 +150,9 @@ class Faults:
 
     def copy(self, pool_mount: PoolMount, directory: str) -> Storage:
         """Copies the pools at a mount point to a new disk, with the commands in docs/guides/loop-disks.md."""
-        # Give the new disk extra space. Images that share blocks on the old disk need separate blocks after the copy,
-        # and the driver also reserves the full size of each thick volume.
+        # Add twice the size of all images to the new disk's size. One half is for the copied data, because snapshots
+        # and clones no longer share blocks after the copy. The other half is for the space that the driver reserves for
+        # thick volumes.
         extra = 2 * sum(image.largest_size for image in self.images_on(pool_mount.storage)) + 16 * MIB
         disk = self.host.add_disk(fs=self.layout.fs, size=DISK_SIZE + extra)
         copy, free = Storage(disk, directory, dict(pool_mount.storage.changes), is_copy=True), disk.free()

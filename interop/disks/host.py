@@ -31,16 +31,17 @@ KEEP_FREE = 20
 
 class Host:
     def __init__(self, log: Path, pools: Mapping[str, str], fs: str = "ext4", size: int = 512 * MIB) -> None:
-        """Creates a node whose root disk has the file system `fs` and `size` bytes.
+        """Creates a simulated node. `fs` is the file system of its root disk, and `size` is that disk's size in bytes.
 
-        `pools` maps each pool's name to its directory. The directory of the pool `default` is the chart's `dataDir`.
+        A pool is a directory in which the driver stores volumes. `pools` maps pool names to paths below `ROOT`, for
+        example {"slow": "mnt/usb"}. The path of the pool `default` is passed to the Helm chart as `dataDir`.
         """
         self.log, self.pools = log, {"default": "var/lib/loop", **pools}
         self.version = Version.under_test()
         self.client = Client(PLUGIN / "csi.sock", KUBELET)
         self.process: subprocess.Popen[bytes] | None = None
-        # A random string that is part of each volume's name, and so of its image file's name. The test uses it to
-        # distinguish its own loop devices from the loop devices of other tests on the same machine.
+        # A random string that identifies this node's volumes. It is part of each volume's name and image file name. The
+        # test uses it to find its own loop devices, because other tests can run on the same machine.
         self.mark = f"{os.environ['DISKS_MARK']}-{os.urandom(2).hex()}-{os.urandom(2).hex()}"
         self.disks: list[Disk] = []
         self._groups: list[int] = []
@@ -145,7 +146,10 @@ class Host:
         self.start()
 
     def kill(self, *, children: bool = True) -> None:
-        """Kills the driver. If `children` is true, also kills its child processes, even those from before a restart."""
+        """Kills the driver with SIGKILL.
+
+        If `children` is true, also kills all child processes that this driver or an earlier driver process has started.
+        """
         groups, self._groups = (self._groups, []) if children else ([], self._groups)
         for group in groups:
             with suppress(ProcessLookupError):
@@ -162,7 +166,7 @@ class Host:
                     os.waitpid(-group, 0)
 
     def command(self, *arguments: str, answer: str = "") -> subprocess.CompletedProcess[str]:
-        """Runs a command of the driver in its container, as `kubectl exec` does."""
+        """Runs `csi-driver-loop ARGUMENTS` in the driver's container, as `kubectl exec` does. `answer` is its stdin."""
         assert self.process
         command = ["nsenter", f"--target={self.process.pid}", "--mount", "/driver", *arguments]
         environment = {"PATH": "/usr/sbin:/usr/bin", "NODE_NAME": container.NODE}

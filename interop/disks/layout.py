@@ -24,7 +24,8 @@ class PoolMount:
     at: str
     # Maps each pool's name to its directory, relative to the mount point.
     pools: dict[str, str]
-    # The disk and directory that hold the pools' up-to-date data. During a fault, `mounted` can be a different disk.
+    # The disk and directory that should be mounted here, because they hold the pools' latest data. During a fault,
+    # `mounted` can differ from this value.
     storage: Storage
     # The disk and directory that are actually mounted here, or None if nothing is mounted
     mounted: Storage | None = None
@@ -51,8 +52,8 @@ class Layout:
         self.kinds = {name: random.choice(kinds) for name in names}
         self.host = Host(log, {}, fs, DISK_SIZE)
         self.pool_mounts: list[PoolMount] = []
-        # The disks that can run out of space despite the driver's reservations, because they also hold thin volumes or
-        # files that the driver did not create
+        # The disks that may become full, because they hold thin volumes or files that the driver did not create. Both
+        # can use up the free space that the driver has reserved for other volumes.
         self.overcommitted: set[Disk] = set()
 
     def build(self) -> None:

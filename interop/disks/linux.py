@@ -32,9 +32,10 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True)
 class Extents:
-    """The number of bytes of a file that are shared with other files (reflinks), and that are unallocated (holes).
+    """Counts the bytes of a file that cannot be overwritten without allocating new disk blocks.
 
-    A write to either kind of range needs new disk blocks.
+    `shared` counts the bytes whose blocks also belong to another file, such as a snapshot. `holes` counts the bytes
+    that have no blocks yet.
     """
 
     shared: int
@@ -54,7 +55,8 @@ def isolate() -> None:
     Threads and processes that it starts later inherit the namespaces.
     """
     _check(LIBC.unshare(CLONE_NEWNS | CLONE_NEWNET), "unshare")
-    # Adopt the child processes of a killed driver, so that the test can wait for them.
+    # Make this process the new parent of the driver's child processes when the driver is killed. The test must wait for
+    # them to exit, and only a parent can do that with `waitpid`.
     _check(LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0), "prctl")
     mount("none", "/", flags=MS_REC | MS_PRIVATE)
     mount("tmpfs", "/run", "tmpfs", options="mode=755")

@@ -37,16 +37,16 @@ class Operator:
         self.actions: list[Callable[[], None]] = [
             action for action in actions for _ in range(random.choice([0, 1, 1, 3]))
         ]
-        # Make `replace_disk` more likely if all pools are on the node's root disk, which the test cannot unmount or
-        # break. `replace_disk` moves pools to a separate disk, where these faults are possible.
+        # Make `replace_disk` more likely if all pools are on the node's root disk. The test cannot unmount or break
+        # that disk. `replace_disk` moves pools to a separate disk, which the test can then unmount or break.
         self.actions += [self.replace_disk] * (1 if self.layout.removable() else 4)
         BACKUPS.mkdir()
 
     def clone_vm(self) -> None:
-        """Prepares a disk that seems to come from a clone of this node's VM.
+        """Simulates cloning the node's VM, and keeps one disk of the cloned VM.
 
-        The disk has a copy of one pool, plus a volume that only the clone knows. `add_disk_of_clone` later mounts the
-        disk on this node.
+        That disk holds a copy of one pool. The copy has one extra volume, which this node's driver has no record of.
+        Later, `add_disk_of_clone` mounts the disk on this node.
         """
         self._log("the VM is cloned")
         host, disk = self.host, self.host.add_disk(fs=self.layout.fs)
@@ -122,8 +122,8 @@ class Operator:
             if not is_drained:
                 self._follow_advice(copied)
         self.checks.check_recovery()
-        # Create a volume in each pool on the new disk. The old disk lacks these volumes, so the driver must refuse the
-        # old disk if it is mounted again.
+        # Check that each pool can create a volume on the new disk. These volumes also make the old disk outdated. The
+        # driver must therefore refuse the old disk if the test mounts it again.
         for pool in pool_mount.pools:
             probe = self.workload.create(self.host.volume(pool, size=MIB, fs=None))
             self.checks.finish_tasks()
@@ -140,7 +140,8 @@ class Operator:
         file, backup = image.file(), BACKUPS / "image"
         metadata = json.loads(file.with_suffix(".json").read_text())
         if self._maybe(0.3):
-            # Simulate metadata from an earlier version of the driver, which did not write `min_size`.
+            # Remove `min_size`, the minimum length of a complete image file. This simulates metadata from an earlier
+            # version of the driver, which did not write that field.
             metadata.pop("min_size", None)
             self._make_space(image.storage.disk, image)
             file.with_suffix(".json").write_text(json.dumps(metadata))
@@ -201,10 +202,10 @@ class Operator:
                 self._follow_advice(copied)
 
     def reset_kubelet(self) -> None:
-        """Reboots the node and deletes the kubelet's directory, as `kubeadm reset` does.
+        """Reboots the node, and deletes the kubelet's directory as `kubeadm reset` does.
 
-        This also deletes the driver's list of known disks, so only /etc/fstab can tell the driver that a disk is
-        missing. The test therefore starts the driver with an unmounted disk only if that disk is in /etc/fstab.
+        The driver keeps its list of known disks in that directory. Without the list, the driver notices a missing disk
+        only if the disk is in /etc/fstab. So the test leaves a disk unmounted only if the disk is in /etc/fstab.
         """
         self.faults.end_all()
         self.faults.reboot()
@@ -230,10 +231,12 @@ class Operator:
                 directory.rmdir()
 
     def _copy_slowly(self, source: Path, target: Path) -> Iterator[None]:
-        """Copies a file, and pauses (yields) once at a random offset, so that the caller can test an incomplete copy.
+        """Copies a file in two steps. Yields between the steps, so that the caller can test with an incomplete copy.
 
-        Backup tools differ, so the state of `target` during the pause is random: closed, open, or open and already
-        extended to its final size.
+        To imitate different backup tools, `target` is randomly in one of three states between the steps:
+        - It is closed, and shorter than `source`.
+        - It is open, and shorter than `source`.
+        - It is open and has its final size, but some data is still missing.
         """
         data = source.read_bytes()
         middle = self.random.randrange(len(data))
@@ -253,8 +256,10 @@ class Operator:
     def _follow_advice(self, copied: dict[Image, Versions]) -> None:
         """Restarts the pods of copied volumes, and runs `confirm-disk` if the driver's error message advises it.
 
-        Each pod must then read the data that it wrote last. But `confirm-disk` tells the driver to accept an outdated
-        disk, so after that command the test also allows the data from the time of the copy, which is in `copied`.
+        `copied` maps each image to the data that it had when it was copied.
+
+        Normally, each pod must read the data that it wrote last. But the driver's `confirm-disk` command accepts a disk
+        that may lack the last writes. After that command, a pod may also read the older data in `copied`.
         """
         self._stop_pods(copied)
         for image in copied:
@@ -307,7 +312,10 @@ class Operator:
         time.sleep(self.random.choice([0, 0, 2.5]))
 
     def _make_space(self, disk: Disk, image: Image) -> None:
-        """Frees disk space for a manual copy of `image`, because the driver has reserved no space for that copy."""
+        """Frees enough space for the administrator to copy the file of `image` to `disk`.
+
+        The driver does not know about this copy, so it has not reserved any space for it.
+        """
         self.layout.overcommitted.add(disk)
         self.layout.make_space(disk, image.largest_size + 24 * MIB)
 

@@ -26,9 +26,11 @@ INVARIANTS = {
 }
 SECTOR, PAGE, PAGE_DISTANCE = 512, 4096, 128 << 10
 
-# Identifies a part of a volume's data. The int is the index of a 1 MiB chunk. Each chunk has two parts: True means
-# eight fixed 4 KiB pages in the chunk, and False means the rest of the chunk. The parts are tracked separately, because
-# some writes change only the eight pages, to imitate a database.
+# Identifies a part of a volume's data, as (chunk index, is_page). The test divides a volume into chunks of 1 MiB. Some
+# writes replace whole chunks. Other writes imitate a database, and change only eight 4 KiB pages in each chunk. So each
+# chunk has two parts, which can hold data from different writes. For example:
+#   (3, True) means the eight pages of chunk 3. `pages(3)` returns their offsets.
+#   (3, False) means all other bytes of chunk 3.
 Part = tuple[int, bool]
 Versions = dict[Part, frozenset[int]]
 
@@ -74,7 +76,10 @@ class Content:
         self.versions.update(dict.fromkeys(parts, frozenset([version])))
 
     def allow_older(self, older: Versions) -> None:
-        """Also allows the data versions in `older`. Call it when the administrator accepts an outdated disk copy."""
+        """Records that each part may also contain the data that it had earlier. `older` describes that earlier data.
+
+        Call this method after the administrator has told the driver to use an outdated copy of a disk.
+        """
         self.versions = {part: now | older.get(part, {0}) for part, now in self.versions.items()}
 
     def difference(self, path: Path) -> str | None:
@@ -106,10 +111,11 @@ class Storage:
 
     disk: Disk
     directory: str
-    # Counts the successful creations, deletions and writes in each pool. The key is the pool's path below `directory`.
+    # The number of successful creations, deletions and writes in each pool. The test compares these numbers to find out
+    # whether a copy of the disk is outdated. The key is the pool's path, relative to `directory`.
     changes: dict[str, int]
-    # Whether the administrator has copied image files to this disk with `cp`. The copies are sparse files, so thick
-    # volumes have lost their preallocated blocks.
+    # Whether the simulated administrator has copied image files to this disk. A copy can be a sparse file. Then even a
+    # thick (preallocated) volume needs free disk space for its writes.
     is_copy: bool = False
 
     def path(self) -> Path:
@@ -118,7 +124,10 @@ class Storage:
 
 @dataclass(eq=False)
 class Image:
-    """The expected state of a volume or snapshot, from the first attempt to create it until its deletion."""
+    """The expected state of a volume or snapshot. The driver stores each of them in a file, called an image.
+
+    The test tracks this state from the first create call until the volume or snapshot is deleted.
+    """
 
     object: Volume | Snapshot
     # The volume's settings, such as its size. For a snapshot, these are the settings that its source volume had when
@@ -127,8 +136,9 @@ class Image:
     storage: Storage
     pool_path: str
     content: Content = field(default_factory=Content)
-    # The largest size that was ever requested for this volume. A clone requests at least this size, because it must be
-    # as large as its source, and even a failed expansion might have grown the source.
+    # The largest size that the test has requested for this volume. Failed expansions count too, because they may still
+    # have grown the volume. The test requests at least this size for a clone, which must not be smaller than its
+    # source.
     largest_size: int = 0
     exists: bool = False
     # The ID of a group of images that can share disk blocks: a volume and its clones, snapshots and restores
@@ -141,8 +151,8 @@ class Image:
     has_pod: bool = False
     # Whether the pod has had an I/O error, so that the volume must be unmounted before it is used again
     is_broken: bool = False
-    # Whether this volume has had shared or unallocated blocks since it was staged, for example after a snapshot.
-    # Writing to such blocks can fail on a full disk.
+    # Whether writes to this volume may need free disk space, and so may fail on a full disk. For example, overwriting a
+    # block that is shared with a snapshot needs a new block. Stays true until the volume is unstaged.
     needs_blocks: bool = False
 
     @property
@@ -166,7 +176,10 @@ def pattern(version: int, index: int, length: int = MIB) -> bytes:
 
 
 def pages(index: int) -> range:
-    """Returns the offsets in the volume of eight fixed 4 KiB pages, spread over the 1 MiB chunk number `index`."""
+    """Returns the offsets of the eight 4 KiB pages that a database-like write changes in one 1 MiB chunk.
+
+    `index` is the chunk's number. The offsets are in bytes from the start of the pod's file or device.
+    """
     return range(index * MIB + index * 7 * PAGE % PAGE_DISTANCE, (index + 1) * MIB, PAGE_DISTANCE)
 
 

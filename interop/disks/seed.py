@@ -66,7 +66,10 @@ def give_up(*_: object) -> None:
 
 
 def main(seed: int, ignored: Collection[str]) -> int:
-    """Runs one seed and prints its result. After a failure, it also prints the history and the driver's last logs."""
+    """Runs the randomized test with one random seed, and prints the result.
+
+    After a failure, it also prints the test's operations and faults, and the end of the driver's log.
+    """
     linux.isolate()
     fs, history = FILE_SYSTEMS[seed % len(FILE_SYSTEMS)], History(ignored)
     # The layout, the workload and the faults each get their own random generator. A code change in one of them then

@@ -38,7 +38,8 @@ def flushes_per_commit(disk, file, mode):
         for _ in range(COMMITS):
             log.write(b"x" * PAGE)
             os.fdatasync(log.fileno())
-            # Pause, so that each write gives the image file a new modification time, as on a real, slower disk. Saving
-            # that time costs a flush, so without the pause the test would count too few flushes.
+            # Pause to imitate a real disk, which is slower than this in-memory disk. On a real disk, each write changes
+            # the image file's modification time, and saving that change costs a flush. Without the pause, several
+            # writes would get the same timestamp, and the test would count too few flushes.
             time.sleep(0.01)
     return (flushes() - before) / COMMITS

@@ -22,8 +22,9 @@ def test_a_dead_disk_is_noticed(node, fs, has_pod):
     volume = node.create("slow", fs=None)
     if has_pod:
         node.client.mount(volume)
-    # Freeze and unfreeze the file system, to flush its journal before the disk fails. Otherwise, a later journal write
-    # would reveal the failure to the kernel, and the test would pass even without the driver's own disk check.
+    # Flush the journal before the disk fails, by freezing and unfreezing the file system. Otherwise, the kernel would
+    # write the journal later and detect the failure itself. The test would then pass even if the driver never checked
+    # the disk.
     linux.run("fsfreeze", "--freeze", disk.path)
     linux.thaw(disk.path)
     disk.die(silently=True)

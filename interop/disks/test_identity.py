@@ -154,8 +154,8 @@ def test_an_unreadable_image_does_not_count_as_deleted(node):
     disk = node.add_disk("mnt/usb", "btrfs")
     node.start()
     volume = node.create("slow", source=node.run_pod(node.create("slow"), "data"), thin=True)
-    # Leave the files as DeleteVolume does if the disk fails in the middle of the call: the image is renamed, and its
-    # metadata file is deleted.
+    # Simulate a DeleteVolume call that a disk failure has interrupted. The call has renamed the image file and deleted
+    # the metadata file, but has not deleted the image file yet.
     node.shell(f"cd mnt/usb/volumes; mv {volume.name}.img .{volume.name}.img.deleted; rm {volume.name}.json")
     disk.die()
     node.shell("sync --file-system mnt/usb || true")
@@ -264,7 +264,8 @@ def test_a_kill_between_two_writes_leaves_no_fault(node, calls, number):
             node.client.create(volume)
             node.client.delete(node.create(volume.pool, size=volume.size, fs=None))
 
-    # Make strace kill the driver when one thread has made `number` system calls whose names start with `calls`.
+    # Make strace kill the driver at a chosen system call. For example, with calls="rename" and number=2, the driver is
+    # killed when one of its threads calls `rename` for the second time. Variants such as `renameat` also match.
     inject = f"--inject=/^{calls}:signal=KILL:when={number}"
     is_killed = not node.try_start(["strace", "-f", "-o", "/dev/null", f"--trace=/^{calls}", inject])
     is_killed = is_killed or code(work) != "OK"

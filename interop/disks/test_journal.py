@@ -25,7 +25,8 @@ def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
     volume = node.write(node.create(thin=True), "\0" * size)
     image, synced = disk.path / f"volumes/{volume.name}.img", tmp_path / "synced"
     synced.write_text("x" * size)
-    # Find the blocks of the pod's file, and write new data for them only to the journal, as if the power had been cut.
+    # Simulate a power cut after which new data is in the ext4 journal, but not yet in the pod's file. To do so, find
+    # the file's block numbers, and add a journal entry that overwrites these blocks.
     blocks = ",".join(linux.run("debugfs", "-R", "blocks data", image).split())
     (tmp_path / "script").write_text(f"journal_open\njournal_write -b {blocks} {synced}\njournal_close\n")
     linux.run("debugfs", "-w", "-f", tmp_path / "script", image)
@@ -91,8 +92,10 @@ def test_a_journal_is_not_replayed_against_multi_mount_protection(node, disk):
     image = disk.path / f"volumes/{volume.name}.img"
     linux.run("mkfs.ext4", "-qF", "-b4096", "-Enodiscard", "-Ommp,^metadata_csum", image)
     features, mmp_block, needs_recovery, fsck_is_running = 1024 + 0x60, 1024 + 0x168, 4, 0xE24D4D50
-    # Edit the image so that its journal needs a replay, and ext4's multi-mount protection (MMP) reports that another
-    # host is running fsck. Write the bytes directly, because the ext4 tools are slow on an image with MMP.
+    # Make two changes to the ext4 file system in the image file:
+    # - Mark the journal as needing a replay.
+    # - Record that another host is running fsck. Multi-mount protection (MMP) then forbids changes by this host.
+    # Write the bytes directly, because the ext4 tools are slow on a file system with MMP.
     with image.open("r+b") as file:
         head = file.read(4096)
         os.pwrite(file.fileno(), bytes([head[features] | needs_recovery]), features)

@@ -208,8 +208,9 @@ def test_scattered_pages_can_be_rewritten_after_a_snapshot(node):
     node.take_snapshot(volume)
     node.create(size=node.client.capacity(), fs=None)
     write_pages(device, pages, 8192)
-    # Check that the volume can be mounted again and written. The driver must allow that, although the pool no longer
-    # has enough free space for overwriting every block that the volume shares with its snapshot.
+    # Check that the volume can still be mounted and written in a full pool. Overwriting a block that is shared with the
+    # snapshot needs a new block. The pool no longer has space to do that for all shared blocks, but the driver must not
+    # refuse the mount for that reason.
     node.client.unmount(volume)
     node.restart()
     assert node.client.capacity() == 0
@@ -325,7 +326,8 @@ def test_the_larger_clone_of_an_empty_thin_volume_stays_writable(node):
     clone = node.create(size=32 << 20, source=node.create(size=24 << 20, thin=True))
     root = node.client.mount(clone).parent
     device = linux.run("findmnt", "--noheadings", "--output=SOURCE", root).strip()
-    # The clone's first inode table must already be zeroed. Otherwise, the kernel tries to zero it a few seconds after
-    # the mount. That fails in an empty file system that resize2fs has grown, and the volume becomes read-only.
+    # Check that ext4's first inode table is already initialized (zeroed) in the clone. Otherwise, the kernel tries to
+    # initialize the table a few seconds after the mount. That attempt fails if the file system is empty and was grown
+    # by resize2fs, as this clone was. The volume then becomes read-only.
     assert "ITABLE_ZEROED" in linux.run("dumpe2fs", device).partition("Group 0:")[2].splitlines()[0]
     (root / "file").write_text("text")

@@ -89,8 +89,9 @@ def test_a_full_copy_on_xfs_takes_no_more_space_than_its_data(node):
     volume = node.create(size=128 * MIB, fs=None)
     overwrite(node.client.mount(volume), 33 * MIB)
     node.client.unmount(volume)
-    # Leave only 100 MiB of capacity, to force the snapshot to be a full copy, which needs 33 MiB. A reflink (a copy
-    # that shares blocks) would need 128 MiB, because the driver then reserves space for overwriting the whole volume.
+    # Leave only 100 MiB of capacity, so that the driver must copy the 33 MiB of data for the snapshot. Normally, a
+    # snapshot shares the volume's blocks (a reflink). But overwriting a shared block needs a new block, so the driver
+    # would have to reserve the volume's full 128 MiB.
     node.create(size=node.client.capacity() - 100 * MIB, fs=None)
     node.take_snapshot(volume)
     [snapshot] = (disk.path / "snapshots").glob("*.img")
@@ -197,8 +198,8 @@ def test_a_thin_volume_that_has_filled_its_disk_can_be_emptied_after_the_step_in
     node.client.unmount(volume)
     spare = disk.path / "spare-space"
     refusal = node.refusal(volume)
-    # The mount can fail, because replaying the volume's journal may need space on the full disk. The error must then
-    # advise deleting the pool's reserve file, `spare-space`.
+    # The mount may fail, because replaying the volume's journal can need free space on the full disk. The error must
+    # then advise deleting `spare-space`. The driver creates that file so that an administrator can free some space.
     assert not refusal or "/mnt/disk/spare-space` on the node" in refusal
     spare.unlink()
     node.client.unmount(volume)

@@ -43,8 +43,8 @@ class Workload:
         self.tasks: dict[Image, Task] = {}
         self.threads = futures.ThreadPoolExecutor(2 * MAX_IMAGES)
         self.versions = itertools.count(1)
-        # The probabilities of the kinds of volumes and operations, such as the share of thin volumes. They differ from
-        # seed to seed.
+        # Choose how often this run uses each kind of volume and operation. For example, a `thin_share` of 0.2 makes
+        # about 20% of the new volumes thin.
         self.thin_share = random.choice([0, 0, 0.2, 0.6])
         self.raw_share = random.choice([0.2, 0.5, 0.9])
         self.copy_share = random.choice([0.2, 0.6, 0.9])
@@ -202,8 +202,8 @@ class Workload:
             try:
                 self.client.expand(image.volume, size)
             except CallError as error:
-                # Raise the error so that the expansion is retried, except for FAILED_PRECONDITION. After that code, the
-                # kubelet also stops retrying until the next pod starts.
+                # Give up after FAILED_PRECONDITION, because the kubelet also does not retry that error until the next
+                # pod starts. Raise all other errors, so that the expansion is retried.
                 if error.code != "FAILED_PRECONDITION":
                     raise
                 self.history.add(f"expand {image.name} is refused: {error}")
@@ -242,8 +242,8 @@ class Workload:
     def _add(self, image: Image, source: Image | None, description: str, call: Callable[[], object]) -> None:
         self.history.add(f"new {image.name}: {description}" + (f", from {source.name}" if source else ""))
         if source:
-            # Register the new clone or snapshot with its source. If a pod writes to the source during the create call,
-            # the test then accepts both the old and the new data in the copy.
+            # Record that the source is being copied. If a pod writes to the source during the create call, the copy can
+            # get either the old or the new data. `write` uses this list to allow both.
             source.copies.append(image)
             image.family = source.family
             image.content.versions = dict(source.content.versions)
@@ -255,8 +255,9 @@ class Workload:
                 image.exists = True
                 image.count_change()
             except CallError as error:
-                # Give up if the source is a raw block volume in use, or if the pool is full. In a cluster, the user
-                # would give up or the PVC would be rescheduled. Raise all other errors, so that the call is retried.
+                # Raise the error so that the call is retried, except in two cases where a cluster also gives up:
+                # - The pool is full. Kubernetes would reschedule the PVC.
+                # - The source is a raw block volume that is in use. The user would cancel the request.
                 is_raw_in_use = error.code == "FAILED_PRECONDITION" and "raw block volume in use" in str(error)
                 if error.code != "RESOURCE_EXHAUSTED" and not is_raw_in_use:
                     raise
@@ -301,10 +302,11 @@ class Workload:
             image.needs_blocks |= bool(extents.shared or (extents.holes and image.storage.is_copy))
 
     def _may_fail(self, image: Image) -> bool:
-        """Returns whether an I/O error in this volume is acceptable.
+        """Returns whether the test accepts an I/O error in this volume.
 
-        It is acceptable if the disk has failed. It is also acceptable if the volume needs new disk blocks, and thin
-        volumes or other files might have filled the disk.
+        The test accepts the error in two cases:
+        - The volume's disk has failed.
+        - The disk may be full, and writes to the volume need free disk space, for example because the volume is thin.
         """
         disk = image.storage.disk
         return disk.is_dead or (disk in self.layout.overcommitted and (image.volume.thin or image.needs_blocks))
