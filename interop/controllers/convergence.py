@@ -39,8 +39,8 @@ def problems(world: World, kubernetes: Kubernetes) -> Iterator[Problem]:
     }
     for kind in world.view.kinds:
         for item in world.view.all(kind):
-            # A terminating object counts as a problem, because it should be gone by now. Only a PV may still be
-            # terminating, because Kubernetes keeps a PV as long as its PVC exists.
+            # Report a terminating object as "is not deleted", because its deletion has not finished. A terminating PV
+            # gets the normal check instead, because Kubernetes keeps a deleted PV for as long as its PVC exists.
             if reason := checks[kind](item) if is_live(item) or kind == PV else "is not deleted":
                 yield Problem("convergence", f"{kind} {reason}: {describe(kind, item)}", (short_name(name(item)),))
     for missing in wanted.keys() - set(map(name, world.view.all(ATTACHMENT))):
@@ -69,8 +69,8 @@ def _pv(world: World, pv: Json) -> str:
     pvc = world.view.get(PVC, claim["name"])
     if pvc and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
         return ""
-    # The PV no longer has a PVC. That is correct only if the PV has the policy Retain and shares its disk with another
-    # PV. The simulated administrator keeps such a PV on purpose, so that the disk is not deleted.
+    # The PV has no PVC, so it should have been deleted. The exception is a PV with the reclaim policy Retain that
+    # points to the same disk as another PV. The test keeps such a PV on purpose, to protect the disk from deletion.
     return "" if is_live(pv) and is_retained(pv) and world.view.other_pvs_of_disk(pv) else "outlives its PVC"
 
 
@@ -81,8 +81,8 @@ def _attachment(world: World, attachment: Json, wanted: tuple[Json, str] | None)
         return "is not attached"
     pv, node = wanted
     disk, machines = world.storage.disks.get(handle(pv)), world.nodes[node].machines
-    # Skip the check if the node's machine was replaced and the driver does not list attachments. The attacher then
-    # cannot notice that the new machine lacks the disk.
+    # After the test replaces the machine behind a node, the disk is not attached to the new machine. The attacher can
+    # notice that only if the driver's ListVolumes reports where disks are attached, so skip the check otherwise.
     if len(machines) > 1 and not world.plan.lists_attachments:
         return ""
     return "" if disk and machines[-1] in disk.nodes else f"is not attached to {machines[-1]} in the storage"

@@ -27,15 +27,19 @@ GATEWAY_ERRORS = [
 # The gRPC codes after which the caller cannot know whether the call had an effect
 UNKNOWN_OUTCOMES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
 NEEDS_QUOTA = {"CreateVolume", "CreateSnapshot", "ControllerPublishVolume", "ControllerExpandVolume"}
-# How many more seconds the test keeps a driver unready after the other replica has taken over all Leases
+# One fault makes a replica's driver report that it is not ready, so that the other replica must take over all Leases.
+# The fault ends this many seconds after the takeover.
 UNREADY_AFTER_HANDOVER = 10
-# The name prefix of the PVCs that the test creates in a burst, and whose provisioning it makes fail
+# One check creates many PVCs at once and makes their provisioning fail. The names of these PVCs have this prefix.
 BURST = "burst-"
 
 
 class Faults:
     def __init__(self, world: World, check: Callable[[Call], None]) -> None:
-        """Installs the fault hooks. `check` is called with each CSI call just before the storage applies the call."""
+        """Connects the fault injection to each simulated driver, and starts an admission webhook if one is needed.
+
+        `check` is called with each CSI call, just before the call takes effect in the simulated storage.
+        """
         plan = world.plan
         self.world, self.plan, self._check = world, plan, check
         self.rng = random.Random(f"faults {world.plan.seed}")
@@ -46,7 +50,9 @@ class Faults:
         # The names of the disks and snapshots for which a CSI call is running
         self.busy: set[str] = set()
         self._call_rng = random.Random(f"calls {world.plan.seed}")
-        # Maps each replica's name to the settings of its active faults. The gateway and `_intercept` apply them.
+        # Maps each replica's name to the settings of its active faults, such as `[{"Delay": 4}, {"Unready": True}]`.
+        # The proxy in front of the API servers (`Gateway`) injects the API faults, and `_intercept` injects the faults
+        # of CSI calls.
         self._active: dict[str, list[Json]] = {name: [] for name in world.replicas}
         self._breaks = dict.fromkeys(world.replicas, 0)
         self._end_unreadiness: Callable[[], None] = lambda: None
@@ -80,10 +86,12 @@ class Faults:
             outage.request(self.plan.seed)
 
     def step(self) -> None:
-        """Updates the long-lasting faults.
+        """Advances two long-lasting faults. The test's main loop calls this method repeatedly.
 
-        It routes new connections away from an API server that has lost etcd. If one replica's driver is unready, it
-        makes that driver ready again some time after the second replica has become the leader.
+        The etcd outage: while the second API server cannot reach etcd, new connections go to the first API server.
+
+        The unready driver: the driver becomes ready again `UNREADY_AFTER_HANDOVER` seconds after the other replica has
+        taken over all Leases.
         """
         world = self.world
         if not self.plan.loses_etcd:
@@ -100,7 +108,10 @@ class Faults:
                 self._end_unreadiness()
 
     def unready_roles(self) -> list[str]:
-        """Returns the controllers, such as "attacher", that have not yet failed over from the unready replica."""
+        """Returns the controllers, such as "attacher", whose Lease the healthy replica still has to take over.
+
+        The list is empty unless the test currently keeps a driver unready (see `self.unready`).
+        """
         unready = self.unready
         return [role for role in self.world.roles if unready and self.world.gateway.leader(role) in ("", unready.name)]
 
@@ -130,8 +141,8 @@ class Faults:
         settings, seconds = {"WebhookDelay": self.rng.choice([1, 4, 12])}, self.rng.choice([2, 5, 10])
         for replica in self.world.replicas.values():
             self._inject_temporarily(replica, "a slow webhook", settings, seconds)
-            # Add the webhook's delay to the recorded end of the fault, because an API write that starts in the fault's
-            # last moment is still delayed.
+            # Record that the replica is affected for `WebhookDelay` seconds longer than the fault lasts. An API write
+            # that starts just before the fault ends still waits for the whole delay.
             self.world.history.disturb(replica.name).ended = time.monotonic() + seconds + settings["WebhookDelay"]
 
     def driver_timeouts(self, replica: Replica) -> None:
@@ -217,9 +228,10 @@ class Faults:
         )
 
     def _intercept(self, replica: Replica, call: Call, carry_out: Callable[[], Json]) -> Json:
-        """Handles a CSI call, and injects the replica's active driver faults.
+        """Handles a CSI call, and adds the errors and delays that the test currently injects into this driver.
 
-        As the CSI specification suggests, a concurrent call that changes the same disk or snapshot gets ABORTED.
+        The call fails with ABORTED if another call is already changing the same disk or snapshot. The CSI specification
+        suggests this behaviour.
         """
         storage, request = self.world.storage, call.request
         if not replica.driver.is_ready:
@@ -242,8 +254,9 @@ class Faults:
             time.sleep(TIMEOUT + 0.5)
             raise DriverError("DEADLINE_EXCEEDED", "no response from the node")
         try:
-            # Set `may_fail_finally` to false for a create call whose disk or snapshot already exists. A final gRPC
-            # error, such as INTERNAL, would wrongly tell the caller that nothing was created.
+            # `may_fail_finally` allows injected errors, such as INTERNAL, that tell the caller that nothing was
+            # created. Forbid these errors if CreateVolume or CreateSnapshot is retried and the disk or snapshot already
+            # exists. The caller would otherwise believe that there is nothing to clean up.
             return self._apply_with_faults(
                 replica, call, carry_out, may_fail_finally=not (exists and "name" in request)
             )

@@ -28,7 +28,8 @@ class Gateway:
     def __init__(self, replicas: Sequence[str], servers: Sequence[int], history: History) -> None:
         self._history = history
         self._servers, self._keeps_connections = list(servers), False
-        # Maps each replica's name to its fault settings, which are the fields of `faults` in programs/go/gateway.
+        # Maps each replica's name to the faults to inject into its API requests, such as `{"Delay": 4}`. The Go struct
+        # `faults` in programs/go/gateway defines the possible settings.
         self._faults: dict[str, Json] = {replica: {} for replica in replicas}
         # Maps each controller, such as "attacher", to the successive holders of its Lease.
         self.terms: dict[str, list[LeaseTerm]] = {}
@@ -77,8 +78,8 @@ class Gateway:
     def _see_lease(self, writer: str, lease: Json) -> None:
         name, version = lease["metadata"]["name"], int(lease["metadata"]["resourceVersion"])
         role = name.split("-")[1] if name.startswith("external-") else "provisioner"
-        # Translate the Lease's `holderIdentity` to a replica's name. A new identity belongs to `writer`, the replica
-        # that sent this update, because a replica acquires a Lease by writing its own identity.
+        # Find the replica that holds the Lease. A replica acquires a Lease by writing its own `holderIdentity`. So an
+        # identity that appears for the first time must belong to `writer`, the replica that sent this update.
         holder = self._replicas.setdefault(field(lease, "spec", "holderIdentity") or "", writer)
         if version > self._versions.get(role, 0):
             self._versions[role] = version

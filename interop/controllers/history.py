@@ -20,7 +20,8 @@ INVARIANTS = [
     "leaks",
     "handover",
 ]
-# How many seconds without faults a replica gets to notice changes and finish its pending work
+# The test expects a replica to have noticed a change and acted on it once the replica has run for this many seconds in
+# a row without an injected fault.
 CATCH_UP_TIME = 12
 
 
@@ -28,7 +29,7 @@ CATCH_UP_TIME = 12
 class Problem:
     invariant: str
     text: str
-    # The names and IDs of the affected objects. The report shows the history lines that mention them.
+    # The names and IDs of the affected objects. The failure report shows the lines of the test's log that mention them.
     subjects: tuple[str, ...] = ()
 
 
@@ -43,8 +44,8 @@ class Disturbance:
 
 @dataclass
 class History:
-    # The test's log, as (time, text, is_general). A line with `is_general` appears in every report. Any other line
-    # appears only in the reports about an object that the line mentions.
+    # The test's log, as (time, text, is_general). A failure report shows only the lines that mention the affected
+    # objects, plus the lines for which `is_general` is true, such as injected faults and leader changes.
     lines: list[tuple[float, str, bool]] = field(default_factory=list)
     disturbances: list[Disturbance] = field(default_factory=list)
     violations: list[Problem] = field(default_factory=list)
@@ -79,7 +80,11 @@ class History:
         return disturbance
 
     def caught_up_at(self, replica: str, start: float) -> float:
-        """Returns the first time after `start` at which a replica has run for `CATCH_UP_TIME` without a fault."""
+        """Returns the time by which a replica must have reacted to something that happened at the time `start`.
+
+        The replica gets `CATCH_UP_TIME` seconds. If a fault interrupts this period, or the test process gets no CPU
+        time, the period starts again after the interruption.
+        """
         for disturbance in sorted([*self.disturbances, *self.stalls], key=lambda disturbance: disturbance.began):
             if disturbance.replica in (replica, "") and disturbance.began < start + CATCH_UP_TIME:
                 start = max(start, disturbance.ended)
@@ -88,7 +93,8 @@ class History:
     def format(self, calls: Iterable[Call], subjects: Collection[str] | None = None) -> list[str]:
         """Returns the test's log and the CSI calls as lines with UTC timestamps, in chronological order.
 
-        With `subjects`, it returns only the lines that mention one of these names or IDs, or are marked `is_general`.
+        If `subjects` is given, it keeps only the lines that mention one of these object names or IDs. Lines that were
+        logged with `is_general=True`, such as injected faults, are always kept.
         """
         offset = time.time() - time.monotonic()
         return [

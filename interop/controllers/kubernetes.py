@@ -35,10 +35,11 @@ class Kubernetes:
         self.rng = random.Random(f"kubernetes {world.plan.seed}")
         # Maps a PVC's UID to the node of the simulated pod that uses the PVC. The test creates no Pod objects.
         self.pods: dict[str, str] = {}
-        # Maps the UID of an unneeded VolumeAttachment to the time at which the simulated kubelet finishes unmounting.
+        # Simulates the time that a kubelet needs to unmount a volume after its pod stops. Maps a VolumeAttachment's UID
+        # to the time at which the unmount ends and the test deletes the VolumeAttachment.
         self._unmount_times: dict[str, float] = {}
-        # Maps a deleted VolumeAttachment's name to the earliest time at which the simulated attach/detach controller
-        # recreates the VolumeAttachment.
+        # Delays the recreation of a deleted VolumeAttachment that a pod still needs. Maps the VolumeAttachment's name
+        # to the earliest time at which the test creates it again.
         self.recreation_times: dict[str, float] = {}
 
     def step(self) -> None:
@@ -47,7 +48,7 @@ class Kubernetes:
                 part()
 
     def wanted_attachments(self) -> dict[str, tuple[Json, str]]:
-        """Returns a map from the name of each VolumeAttachment that a pod needs to its PV and node."""
+        """Returns the VolumeAttachments that the simulated pods need, as `{attachment name: (PV, node name)}`."""
         wanted = {}
         for pvc in self.view.all(PVC):
             pv, node = self.view.get(PV, pvc["spec"].get("volumeName")), self.pods.get(uid(pvc))
@@ -56,7 +57,10 @@ class Kubernetes:
         return wanted
 
     def remove_stuck_objects(self) -> None:
-        """Removes the objects that need an administrator's cleanup, such as a pending clone of a deleted PVC."""
+        """Cleans up the objects that no controller can repair, as an administrator would.
+
+        For example, it deletes a pending PVC that should be cloned from a PVC that no longer exists.
+        """
         world, view = self.world, self.view
         for pvc in view.all(PVC):
             source = pvc["spec"].get("dataSource")
@@ -72,8 +76,9 @@ class Kubernetes:
                 for snapshot in view.all(SNAPSHOT)
                 if _is_unready(snapshot)
             ]
-            # Remove the snapshot-controller's finalizer from a terminating PVC, unless an unfinished snapshot needs the
-            # PVC. The finalizer stays behind if a VolumeSnapshot is force-deleted.
+            # The snapshot-controller puts a finalizer on a PVC while it takes a snapshot. If the VolumeSnapshot is
+            # force-deleted, the finalizer stays and blocks the PVC's deletion. Remove the finalizer, unless an
+            # unfinished snapshot still needs the PVC.
             if not is_live(pvc) and SOURCE_PROTECTION in finalizers(pvc) and name(pvc) not in sources:
                 others = [finalizer for finalizer in finalizers(pvc) if finalizer != SOURCE_PROTECTION]
                 self._change(PVC, pvc, {"finalizers": others}, "remove the finalizer of the snapshot-controller from")

@@ -84,8 +84,9 @@ def _is_unused(world: World, disk: Disk) -> bool:
         return False
     if disk.host and world.node_of(disk.host).is_dead:
         return False
-    # A disk is not leaked while its PVC is pending, because the provisioner's next CreateVolume returns this disk. For
-    # a local disk, this holds only if the PVC still selects the disk's node.
+    # The disk has no PV. If its PVC is still pending, the disk is not a leak: the provisioner will retry CreateVolume,
+    # get this disk, and create the PV. The exception is a local disk on a node that is no longer the PVC's selected
+    # node.
     for pvc in world.view.all(PVC):
         if f"pvc-{uid(pvc)}" == disk.name and phase(pvc) == "Pending":
             return world.plan.has_local_disks and selected_node(pvc) != disk.topology[ZONE]
@@ -102,10 +103,11 @@ def _excuse_disk(world: World, disk: Disk) -> str:
         for call in calls
         for at in _stop_times(world, call, "provisioner")
     )
-    # A provisioner also stops working while it cannot renew its Lease. The test detects this case from the words "was
-    # not active" in the provisioner's leak warning for this disk.
+    # Also count the provisioner as stopped if it paused because it could not renew its Lease. In that case, the
+    # provisioner logs a "possible leak" warning for this disk that contains the words "was not active".
     has_stopped |= world.is_central and _is_reported(world, disk.name, "was not active")
-    # Check whether the disk's PVC got a PV with another disk, which happens if the PVC is rescheduled to another node.
+    # Check whether the PVC for which this disk was created got a different disk in the end. That happens if the
+    # scheduler moves the PVC to another node.
     has_other_disk = any(f"pvc-{pvc_uid(lifecycle.object)}" == disk.name for lifecycle in world.view.lifecycles(PV))
     if (has_stopped or has_other_disk) and _is_reported(world, disk.name):
         return REPORTED_DISK
@@ -113,8 +115,8 @@ def _excuse_disk(world: World, disk: Disk) -> str:
         return ""
     same_zone = [call for call in calls if preferred_zone(call) == preferred_zone(first)]
     last = [call for call in same_zone if world.is_central or call.replica == first.replica][-1]
-    # Tolerate the leak if the provisioner that sent the `last` CreateVolume for this disk exited before it had time to
-    # delete the disk. No other process is responsible for that cleanup.
+    # `last` is the latest CreateVolume call for this disk. Only the provisioner process that sent this call is
+    # responsible for deleting the disk. Tolerate the leak if that process exited before it had time to do so.
     return FORGOTTEN_DISK if _is_interrupted(world, last, _exit_times(world, last, "provisioner")) else ""
 
 
@@ -127,8 +129,8 @@ def _excuse_attachment(world: World, disk: Disk, machine: str, attachment: str) 
         and (call.request["volume_id"], call.request["node_id"]) == (disk.id, machine)
     )
     kills = [at for at in world.replicas[call.replica].driver_kills if at > call.began]
-    # The attacher stopped waiting for the call when the driver responded, the call timed out, or the test killed the
-    # driver, whichever came first.
+    # `end` is the time at which the attacher stopped waiting for the call. It is the earliest of three events: the
+    # driver responded, the call timed out, or the test killed the driver.
     end = min(call.ended or call.deadline, call.deadline, *kills)
     lifecycles = [lifecycle for lifecycle in world.view.lifecycles(ATTACHMENT) if name(lifecycle.object) == attachment]
     # Tolerate the leak if an administrator has removed the VolumeAttachment's finalizer. The attacher must then leave
@@ -165,11 +167,12 @@ def _exit_times(world: World, call: Call, role: str) -> list[float]:
 
 
 def _is_interrupted(world: World, call: Call, stops: list[float]) -> bool:
-    """Returns whether the controller stopped so soon after `call` that it had no time to clean up.
+    """Returns whether the controller stopped too soon after `call` to clean up the resulting disk or attachment.
 
-    `stops` has the times at which the controller stopped. Time during an injected fault does not count.
+    `stops` lists the times at which the controller stopped. The test expects a cleanup only if the controller ran for
+    `CATCH_UP_TIME` seconds in a row without an injected fault after the call.
     """
     limit = world.history.caught_up_at(call.replica, call.ended or call.deadline)
-    # Also count a stop shortly before `call.began`. The driver can record a call late, when the controller that sent
-    # the call has already stopped.
+    # `call.began` is the time at which the driver recorded the call, which can be later than the time at which the
+    # controller sent it. The controller can stop in between, so also count a stop shortly before `call.began`.
     return any(call.began - world.history.tolerance(call.began) < at < limit for at in stops)

@@ -13,18 +13,22 @@ from harness.cluster import WORK
 from harness.control_plane import is_ready
 
 ANNOUNCED, CUT = WORK / "outage-announced", WORK / "outage-cut"
-# The seconds between announcing an outage and disconnecting the second API server from etcd. During this time, the
-# concurrent test runs that do not test the outage switch to the first API server.
+# The `run` script announces the etcd outage this many seconds before it disconnects the second API server from etcd.
+# Several test runs share the API servers. The delay lets the runs that do not test the outage move to the first server.
 NOTICE = 3
 
 
 def request(seed: int) -> None:
-    """Tells the `run` script that this seed is ready for the etcd outage to begin."""
+    """Tells the `run` script that the test run with this random seed is ready for the etcd outage to begin."""
     (WORK / f"outage-{seed}").touch()
 
 
 def usable_servers() -> list[int]:
-    """Returns the ports of both API servers, or only the first port once the second server's outage is announced."""
+    """Returns the ports of the API servers to connect to.
+
+    Normally both servers are usable. From shortly before the second server loses etcd until it has recovered, only the
+    first server is usable.
+    """
     return PORTS[:1] if ANNOUNCED.exists() else PORTS
 
 

@@ -4,8 +4,8 @@ import random
 from dataclasses import dataclass
 from enum import Enum
 
-# The base weights for choosing an operation. Each seed multiplies these weights, and those in `FAULTS`, by
-# random factors.
+# The relative frequency of each operation. Each test run multiplies these weights, and the weights in `FAULTS`, by its
+# own random factors.
 OPERATIONS = {
     "create_pvc": 10,
     "delete_pvc": 3,
@@ -67,7 +67,8 @@ class Layout(Enum):
 class Plan:
     seed: int
     layout: Layout
-    # Whether each node is its own topology segment. Otherwise all nodes are in one zone.
+    # Whether each disk is accessible from only one node. Each node then has its own zone. Otherwise all nodes share one
+    # zone.
     has_local_disks: bool
     has_strict_topology: bool
     lists_attachments: bool
@@ -78,24 +79,27 @@ class Plan:
     # The mean seconds between two operations, and between two faults
     operation_interval: float
     fault_interval: float
-    # The next four fields enable faults that last until the end of the seed. The controllers must finish their work
-    # despite these faults.
+    # The next four fields enable long-lasting faults. The controllers must finish their work despite these faults.
+    # `stays_unready` ends soon after the other replica has taken over all Leases. The other three faults last until the
+    # end of the test run.
     loses_etcd: bool
     stays_slow: bool
     stays_unready: bool
     webhook_dies: bool
-    # Whether a mutating webhook adds a timestamp annotation to the storage objects that the controllers write
+    # Whether a mutating admission webhook adds a timestamp annotation whenever a controller writes a PVC, PV,
+    # VolumeAttachment or VolumeSnapshotContent
     webhook_stamps: bool
     # Whether the storage refuses to attach a disk to a second machine
     is_exclusive: bool
     # Seconds until a snapshot is ready
     upload_time: float
-    # The component that makes provisioning fail for a burst of PVCs: "webhook", "driver", or empty for no burst
+    # The test can create many PVCs at once and make their provisioning fail. This field says how: "webhook" rejects
+    # their PVs, and "driver" lets CreateVolume time out. If the field is empty, the test skips this check.
     burst_fails_in: str
 
     @classmethod
     def of(cls, seed: int, *, upstream: bool = False) -> "Plan":
-        """Returns the random deployment, operations and faults that a seed chooses.
+        """Generates a plan from a random seed: how the controllers are deployed, and which operations and faults occur.
 
         With `upstream`, the plan only uses deployments that the upstream sidecars support.
         """

@@ -62,7 +62,11 @@ def check_call(world: World, call: Call) -> None:
 
 
 def check_leaders(world: World) -> None:
-    """Records a violation for each CSI call with which a replica tried to change the storage without the Lease."""
+    """Checks that only the leader changes the storage.
+
+    It records a violation if a replica sent a call such as DeleteVolume while it did not hold the Lease.
+    `_is_cleanup_retry` describes the one exception.
+    """
     if not world.is_central:
         return
     for call in list(world.storage.calls):
@@ -106,10 +110,10 @@ def _target(call: Call) -> str:
 
 
 def _is_cleanup_retry(world: World, call: Call, end_of_term: float) -> bool:
-    """Returns whether `call` is a former leader's retry of CreateVolume for a PVC that has been deleted.
+    """Returns whether a former leader sent `call` to retry CreateVolume for a deleted PVC.
 
-    This retry is allowed without the Lease. If the first call got no response, the former leader needs the retry to
-    learn the ID of the disk that it has to delete.
+    The test allows this call without the Lease. The former leader has to delete the PVC's disk, and needs the disk's ID
+    for that. If its first CreateVolume got no response, it learns the ID from the retry.
     """
     return call.method == "CreateVolume" and any(
         f"pvc-{uid(lifecycle.object)}" == call.request["name"]

@@ -24,19 +24,21 @@ from controllers.workload import Workload
 from controllers.world import World
 from harness.cluster import expect
 
-# Random operations and faults run for `DURATION` seconds. Long-lasting faults begin at least `LAST_PART`
-# seconds before the end.
+# The test runs random operations and injects random faults for `DURATION` seconds. The long-lasting faults, such as the
+# etcd outage, begin at least `LAST_PART` seconds before that time is over.
 DURATION, LAST_PART = 45, 12
 TICK = 0.2
-# The seconds for which the checks must find no problem before the cluster counts as converged
+# The test considers the cluster converged once its checks have found no problem for this many seconds in a row.
 STABLE_TIME = 3
-# How many seconds the test waits before it deletes a leaked disk, attachment or snapshot itself. The test does that
-# only for leaks that the controllers cannot always avoid.
+# The test tolerates some leaks: those that the controllers cannot always avoid, or all leaks with `--without leaks`.
+# When a tolerated leak has existed for this many seconds, the test removes it from the storage.
 LEAK_GRACE_PERIOD = 10
-# The maximum seconds that one convergence check may spend waiting for Kubernetes' PV binder
+# The test aborts if one call of `_wait` spends this many seconds waiting for kube-controller-manager to process PVCs
+# and PVs.
 BINDER_LIMIT = 240
-# While a burst of PVCs fails, other operations must finish within `PROGRESS_LIMIT` seconds, and each failing PVC must
-# get a Warning event within `WARNING_LIMIT` seconds.
+# The time limits, in seconds, of `_check_failing_burst`, which makes provisioning fail for many PVCs at once.
+# Operations on other volumes must finish within `PROGRESS_LIMIT`. Each failing PVC must get a Warning event within
+# `WARNING_LIMIT`.
 PROGRESS_LIMIT, WARNING_LIMIT = 25, 60
 
 
@@ -74,9 +76,10 @@ class Seed:
         return [problem for problem in self.history.violations if problem.invariant not in self.ignored]
 
     def _check_failing_burst(self) -> bool:
-        """Makes many PVCs fail at once, and checks that they get warnings and do not block other volumes.
+        """Creates many PVCs at once, and makes their provisioning fail.
 
-        Returns whether the cluster converges after these PVCs are deleted.
+        It checks that each of these PVCs gets a Warning event, and that operations on other volumes still finish. It
+        then deletes the failing PVCs, and returns whether the cluster converges.
         """
         world = self.world
         if not world.plan.burst_fails_in:
@@ -132,8 +135,9 @@ class Seed:
 
     def _wait(self, event: str, find_problems: Callable[[], list[Problem]], limit: float) -> bool:
         self.history.note(f"phase   {event}", is_general=True)
-        # `elapsed` counts towards `limit`. Time spent waiting for Kubernetes' PV binder goes into `binder_time`
-        # instead, because the binder is not under test.
+        # Measure two times separately. `binder_time` grows while PVCs or PVs wait for kube-controller-manager, and
+        # `elapsed` grows otherwise. Only `elapsed` counts towards `limit`, because a slow kube-controller-manager is
+        # not a bug of the tested controllers.
         elapsed = binder_time = last_problem = 0.0
         while elapsed < last_problem + STABLE_TIME:
             start = time.monotonic()
@@ -193,7 +197,10 @@ def report(seed: Seed) -> str:
 
 
 def _without_repetitions(history: list[str]) -> list[str]:
-    """Returns the history with at most four repetitions of each CSI call or API request that has the same result."""
+    """Shortens the test's log by dropping repeated lines.
+
+    If the same CSI call or API request gets the same result many times, only its first four lines are kept.
+    """
     counts: dict[str, int] = {}
     lines = []
     for line in history:

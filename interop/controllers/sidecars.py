@@ -20,7 +20,8 @@ class Container:
 
     def __init__(self, pod: str, command: Sequence[Argument], log: Path, environment: Mapping[str, str]) -> None:
         self.pod, self.log = pod, log
-        # The time and the exit code of each exit that `stop` did not cause. A negative code is a signal.
+        # The (time, exit code) of each exit of the process, except an exit that `stop` caused. A negative code means
+        # that a signal ended the process, such as -9 for SIGKILL.
         self.exits: list[tuple[float, int]] = []
         self._command = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', pod, *command]
         self._environment = {"PATH": os.defpath, "POD_NAME": pod, **environment}

@@ -80,7 +80,8 @@ class Storage:
         self.snapshots: dict[str, Snapshot] = {}
         self.calls: list[Call] = []
         self.deleted_machines: set[str] = set()
-        # Whether a disk can be attached to only one machine, and the seconds until a snapshot is ready
+        # If `is_exclusive` is true, a disk can be attached to only one node at a time. `upload_time` is the number of
+        # seconds until a new snapshot is ready.
         self.is_exclusive, self.upload_time = False, 0.0
         self._numbers = itertools.count()
 
@@ -93,7 +94,8 @@ class Storage:
     def apply(self, call: Call, host: str = "", topology: Json | None = None) -> Json:
         """Applies a CSI call to the storage, and returns the response or raises a `DriverError`.
 
-        A driver with local disks passes its node ID as `host`, and its topology. It sees only that node's disks.
+        A driver that manages the local disks of one node passes that node's ID as `host`, and that node's topology
+        segments as `topology`. The call then sees only the disks of that node.
         """
         request = call.request
         with self.lock:

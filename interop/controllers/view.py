@@ -15,7 +15,8 @@ SNAPSHOT, CONTENT = "VolumeSnapshot", "VolumeSnapshotContent"
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 # The annotation with which Kubernetes asks a provisioner to create a volume for a PVC
 PROVISIONER = "volume.kubernetes.io/storage-provisioner"
-# The object fields that appear in the test's history, as a map from a label to the field's path
+# The fields that the test logs when a Kubernetes object changes. Each key is the label in the log, as in `phase=Bound`,
+# and each value is the path of the field in the object.
 SHOWN = {
     "phase": ("status", "phase"),
     "node": ("metadata", "annotations", SELECTED_NODE),
@@ -91,7 +92,10 @@ class View:
         return [other for other in self.all(PV) if handle(other) == handle(pv) and name(other) != name(pv)]
 
     def binder_backlog(self) -> int:
-        """Returns how many PVCs and PVs wait for Kubernetes' PV binder, whose single worker serves all seeds."""
+        """Returns how many PVCs and PVs are waiting for the PV binder, a controller in kube-controller-manager.
+
+        The binder can fall behind, because it has a single worker and all parallel test runs share it.
+        """
         pvcs = {uid(pvc): pvc for pvc in self.all(PVC)}
         count = sum(
             is_live(pvc) and phase(pvc) == "Pending" and not field(pvc, "metadata", "annotations", PROVISIONER)
@@ -155,9 +159,10 @@ def handle(pv: Json) -> str:
 
 
 def pvc_uid(pv: Json) -> str:
-    """Returns the UID in a PV's `claimRef`, or an empty string if there is no UID.
+    """Returns the UID of the PVC in a PV's `claimRef`, or an empty string if there is no UID.
 
-    Kubernetes removes the UID from a retained PV when it finds that the PVC is bound to a different PV.
+    The UID can be missing from a PV with the reclaim policy Retain. Kubernetes removes the UID if the PVC turns out to
+    be bound to a different PV.
     """
     return pv["spec"]["claimRef"].get("uid", "")
 

@@ -22,9 +22,10 @@ REFUSAL = {"allowed": False, "status": {"code": 500, "message": "the policy engi
 
 
 def serve(user: str, review: Callable[[Json], Json]) -> Json:
-    """Starts a webhook server for the writes of `user`, and returns its entry for a MutatingWebhookConfiguration.
+    """Starts an admission webhook server, and returns an entry for `webhooks` in a MutatingWebhookConfiguration.
 
-    `review` receives each admission request, and returns the fields to set in the admission response.
+    The entry matches only the requests of the Kubernetes user `user`. `review` receives each admission request, and
+    returns the fields to set in the admission response.
     """
 
     class Handler(BaseHTTPRequestHandler):
@@ -62,7 +63,7 @@ def serve(user: str, review: Callable[[Json], Json]) -> Json:
 
 
 def stamp(request: Json) -> Json:
-    """Returns the fields of an admission response that writes the current time into an annotation of the object."""
+    """Builds a patch that annotates the object with the current time. Returns it as admission response fields."""
     annotations = request["object"]["metadata"].get("annotations", {}) | {"example.com/changed": str(time.time())}
     patch = json.dumps([{"op": "add", "path": "/metadata/annotations", "value": annotations}])
     return {"patchType": "JSONPatch", "patch": base64.b64encode(patch.encode()).decode()}

@@ -20,9 +20,11 @@ from controllers.world import FOREIGN_MACHINE, TIERS, Node, World, unless_outdat
 
 T = TypeVar("T")
 FIRST_PVCS, MAX_PVCS, MAX_SNAPSHOTS = 4, 12, 5
-# `create_pvc` is skipped while this many objects wait for Kubernetes' PV binder, because more PVCs would only queue up.
+# `create_pvc` creates no PVC while at least this many PVCs and PVs wait for kube-controller-manager to process them.
+# More PVCs would only make that queue longer.
 MAX_BACKLOG = 3
-# The operations that are possible if each node runs a provisioner, and there is no attacher, resizer or snapshotter
+# The operations that need only a provisioner. The test is limited to these operations when it runs a provisioner on
+# each node, because that deployment has no attacher, resizer or snapshotter.
 PROVISIONER_OPERATIONS = {
     "create_pvc",
     "delete_pvc",
@@ -72,7 +74,10 @@ class Workload:
             self._create_pvc(f"{prefix}{number:02}", storageClassName=f"{self.world.namespace}-late")
 
     def do_ordinary_work(self) -> None:
-        """Creates a PVC and, where possible, starts a pod and expands a volume, to give several controllers work."""
+        """Gives the provisioner, the attacher and the resizer something to do.
+
+        It creates a PVC. If possible, it also starts a pod and expands a volume.
+        """
         self._create_pvc()
         for operation in (self.start_pod, self.expand) if self.world.is_central else ():
             with suppress(OperationImpossible):
@@ -134,8 +139,8 @@ class Workload:
     def create_snapshot(self) -> None:
         self._require(self.world.has_snapshots and len(self.view.all(SNAPSHOT)) < MAX_SNAPSHOTS)
         pvc = self._pick(PVC, _is_bound)
-        # Choose an unused name from a small fixed set. The controllers then often see a new VolumeSnapshot with the
-        # name of a deleted VolumeSnapshot.
+        # Reuse a few names (backup-0, backup-1, ...), so that a new VolumeSnapshot often has the same name as a deleted
+        # VolumeSnapshot. This tests that the controllers do not confuse the two objects.
         free = [
             candidate
             for candidate in (f"backup-{n}" for n in range(MAX_SNAPSHOTS))
@@ -165,7 +170,8 @@ class Workload:
     def recreate_pv(self) -> None:
         """Deletes and recreates a bound PV, as `kubectl replace --force` does.
 
-        The new PV is identical, or has another volume handle, or has another node affinity because its disk has moved.
+        It randomly chooses one of three cases. The new PV is identical to the old PV. Or its volume handle points to a
+        new disk. Or its node affinity changes, because its local disk has moved to another node.
         """
         world, storage = self.world, self.world.storage
         pvc = world.api.get(PVC, name(self._pick(PVC, _is_bound)))
@@ -187,8 +193,9 @@ class Workload:
         try:
             world.create(PV, name(pv), metadata, spec=spec)
         except ApiError:
-            # A provisioner has recreated the old PV before the test could create the replacement. If the test has made
-            # a new disk for the replacement, that disk has no PV, so exclude it from the leak check.
+            # The PV's name is taken, because a provisioner was faster and has recreated the deleted PV. If the test
+            # added a new disk above, that disk now has no PV. The controllers did not cause this, so do not report the
+            # disk as a leak.
             world.kept_disks.update({new.id} - {old.id})
             raise
         world.kept_disks.update({old.id} - {new.id})
@@ -269,8 +276,8 @@ class Workload:
             self.world.lost_snapshots.add(storage.snapshots.pop(snapshot.id).name)
 
     def lose_attachment(self) -> None:
-        # Run this operation only if the driver lists attachments. Otherwise the attacher cannot notice that the storage
-        # has detached a disk.
+        # This operation detaches a disk in the storage without telling Kubernetes. The attacher can notice that only if
+        # the driver's ListVolumes reports where disks are attached, so skip the operation otherwise.
         self._require(self.world.plan.lists_attachments)
         with self.world.storage.lock:
             disk = self._choose([disk for disk in self.world.storage.disks.values() if disk.nodes])
@@ -278,9 +285,10 @@ class Workload:
             disk.nodes.clear()
 
     def replace_node(self) -> None:
-        """Replaces a node's machine, so that the same node name gets a new CSI node ID.
+        """Simulates replacing the machine (such as a VM) behind a node. The node keeps its name.
 
-        The old machine is either deleted or keeps its disks attached.
+        The new machine has a new CSI node ID. In half of the cases, the old machine is deleted, which detaches its
+        disks. Otherwise the disks stay attached to the old machine.
         """
         node = self._choose(self._healthy_nodes())
         self.world.unregister(node)
@@ -295,7 +303,10 @@ class Workload:
         self.world.schedule(self.rng.choice([0, self.rng.uniform(0, 5)]), lambda: self.world.register(node))
 
     def lose_node(self) -> None:
-        """Makes a node fail permanently. The scheduler can select the node until an administrator deletes the Node."""
+        """Makes a node fail permanently, and deletes its Node object 5 to 20 s later.
+
+        Until that deletion, the simulated scheduler can still select the failed node for a PVC.
+        """
         self._require(not any(node.is_dead for node in self.world.nodes.values()))
         node = self._choose(self._healthy_nodes())
         self._note(f"{node.name} dies", is_general=True)
@@ -313,8 +324,9 @@ class Workload:
 
     def _create_pvc(self, pvc_name: str = "", **spec: object) -> None:
         classes = ["late"] * 4 + ["retain"]
-        # Avoid immediate binding if a central provisioner creates local disks. The provisioner could choose a dead
-        # node, and no scheduler would move the PVC to another node.
+        # Also use the StorageClass with `volumeBindingMode: Immediate`, unless one provisioner creates local disks for
+        # all nodes. With that StorageClass, the provisioner chooses the node, and it could choose a failed node. The
+        # PVC would then stay pending, because the scheduler does not move such a PVC to another node.
         if not (self.world.is_central and self.world.plan.has_local_disks):
             classes += ["immediate"] * 3
         usual = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
@@ -388,7 +400,7 @@ def gibibytes(quantity: str) -> int:
 
 
 def is_changing(pvc: Json) -> bool:
-    """Returns whether a bound PVC has an unfinished expansion or change of its VolumeAttributesClass."""
+    """Returns whether a bound PVC is still being expanded, or is still changing to another VolumeAttributesClass."""
     status = pvc["status"]
     return (
         field(status, "capacity", "storage") != requested_size(pvc)

@@ -40,7 +40,8 @@ TIERS = ["silver", "gold"]
 class Node:
     name: str
     zone: str
-    # The CSI node IDs of all machines that have had this node name. The last entry is the current machine.
+    # The CSI node IDs of this node, with the current ID last. The node gets a new ID each time the test replaces the
+    # machine behind the node.
     machines: list[str]
     is_dead: bool = False
     # Whether the node's Node and CSINode objects exist
@@ -52,7 +53,8 @@ class Replica:
     name: str
     driver: Driver
     pod: Pod
-    # Maps each controller, such as "attacher", to its container. With our agent, all controllers share one container.
+    # Maps each controller, such as "attacher", to its container. `csi-identity agent` runs all controllers in one
+    # process, so in that deployment all entries are the same container.
     containers: dict[str, Container] = field(default_factory=dict)
     # The times at which the test killed this replica's driver
     driver_kills: list[float] = field(default_factory=list)
@@ -72,12 +74,12 @@ class World:
         )
         # The IDs of the disks that intentionally have no PV, and therefore do not count as leaks
         self.kept_disks: set[str] = set()
-        # Maps a VolumeAttachment's name to the machine on which a pod has mounted the disk. The mount can
-        # outlive the VolumeAttachment.
+        # The disks that simulated pods have mounted, as a map from the VolumeAttachment's name to the CSI node ID. A
+        # disk can stay mounted after its VolumeAttachment is deleted.
         self.mounts: dict[str, str] = {}
         # The UIDs of the objects that the test has deleted. The cache in `view` may not show the deletion yet.
         self.deleted: set[str] = set()
-        # The names of the snapshots that the storage has lost
+        # The names of the snapshots that the test has removed from the storage to simulate a failed upload
         self.lost_snapshots: set[str] = set()
         self.storage.is_exclusive, self.storage.upload_time = plan.is_exclusive, plan.upload_time
         self._scheduled: list[tuple[float, int, Callable[[], object]]] = []
@@ -117,7 +119,10 @@ class World:
                 replica.containers = dict.fromkeys(self.roles, pod.agent(self.roles, *flags))
 
     def close(self) -> None:
-        """Stops the controllers, and deletes this seed's Kubernetes objects, which would slow down later seeds."""
+        """Stops the controllers, and deletes the Kubernetes objects of this test run.
+
+        Later test runs use the same API servers, and leftover objects would slow them down.
+        """
         for replica in self.replicas.values():
             replica.pod.stop()
         for kind in self.view.kinds:
@@ -150,7 +155,11 @@ class World:
         return next(node for node in self.nodes.values() if machine in node.machines)
 
     def is_dead(self, zone: str) -> bool:
-        """Returns whether `zone` is the topology segment of a single node that has failed permanently."""
+        """Returns whether `zone` belongs to a node that has failed permanently.
+
+        With local disks, each node has its own zone, which is named after the node. For a zone that all nodes share,
+        the result is always false.
+        """
         return zone in self.nodes and self.nodes[zone].is_dead
 
     def attachment_name(self, disk: str, node: str) -> str:
@@ -209,7 +218,10 @@ class World:
 
 @contextmanager
 def unless_outdated(history: History) -> Generator[None]:
-    """Logs and suppresses the API errors that a write gets if its object has changed or disappeared meanwhile."""
+    """Logs and ignores the API errors 403, 404, 409 and 422 in the `with` block.
+
+    A write can get these errors if its object was changed or deleted after the test read the object.
+    """
     try:
         yield
     except ApiError as error:
