@@ -20,9 +20,10 @@ CREATION_TIME = {"seconds": 10**9, "nanos": 123456789}
 
 
 class Backend(Storage):
-    """A simulated storage system that also supports group snapshots.
+    """A simulated storage system with disks, snapshots and group snapshots.
 
-    The ID of each disk or snapshot is derived from its name, so that it is the same in both compared runs.
+    The ID of each disk or snapshot is derived from its name, as in `disk/NAME`. The IDs therefore do not depend on the
+    order of calls, which can differ between our controllers and the upstream sidecars.
     """
 
     def __init__(self, traits: Traits) -> None:
@@ -30,7 +31,8 @@ class Backend(Storage):
         self.traits = traits
         # Maps the ID of each group snapshot to the IDs of its member snapshots.
         self.groups: dict[str, list[str]] = {}
-        # Overrides the free bytes that GetCapacity returns. The key is the StorageClass parameter `pool`.
+        # Maps a pool's name to the free bytes that GetCapacity returns for it. A StorageClass selects a pool with its
+        # parameter `pool`. For a pool without an entry, GetCapacity computes a value from the requested topology.
         self.pool_capacities: dict[str, int] = {}
         self._readiness_checks: Counter[str] = Counter()
 
@@ -77,8 +79,9 @@ class Backend(Storage):
                     size = self._round_up(request["volume_id"])
                     return {"capacity_bytes": size, "node_expansion_required": traits.expands_on_node}
                 case "ListVolumes":
-                    # Always return two pages, so that the sidecar's ListVolumes requests do not depend on the number of
-                    # volumes. A request without a token asks for the first page.
+                    # Always return two pages: first the volumes with "imported" in their ID, and then the rest. The
+                    # test compares the ListVolumes requests. With a fixed page size, those requests would depend on how
+                    # many volumes happen to exist when the sidecar lists them.
                     is_first = "starting_token" not in request
                     entries = [
                         entry
@@ -116,8 +119,9 @@ class Backend(Storage):
         if id not in self.groups:
             raise DriverError("NOT_FOUND", f"no group {id}")
         group = {"group_snapshot_id": id, "ready_to_use": self._is_ready(id), "creation_time": CREATION_TIME}
-        # Report the group's member snapshots as ready in the first response, because the upstream sidecars never check
-        # a member again. An unready member would block the deletion of its source PVC forever.
+        # Always report each snapshot in the group as ready, even if the group is not ready yet. The upstream sidecars
+        # read the status of these snapshots only once. A snapshot that was not ready then would never become ready in
+        # Kubernetes, and its source PVC could never be deleted.
         return {"group_snapshot": group | {"snapshots": [self._describe(member) for member in self.groups[id]]}}
 
     def _describe(self, id: str) -> Json:

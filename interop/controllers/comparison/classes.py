@@ -8,10 +8,14 @@ from typing import Any
 from controllers.comparison.deployment import RACK, REGION, ZONE, Traits
 
 RESERVED = "csi.storage.k8s.io/"
-# The PVC annotation that Secret name templates refer to, as `${pvc.annotations['example.com/team']}`
+# The key of an annotation on the test's PVCs. Some StorageClasses use the annotation's value in the name of a Secret,
+# through the placeholder `${pvc.annotations['example.com/team']}`.
 TEAM = "example.com/team"
-# The Secrets that a StorageClass can configure. Each key stands for the parameters `csi.storage.k8s.io/KEY-name` and
-# `csi.storage.k8s.io/KEY-namespace`. The value is the deprecated prefix of these parameters, or None.
+# The Secrets that a StorageClass can refer to. For example, the key "provisioner-secret" stands for the parameters
+# `csi.storage.k8s.io/provisioner-secret-name` and `csi.storage.k8s.io/provisioner-secret-namespace`.
+#
+# Some parameters also have deprecated names, such as `csiProvisionerSecretName` and `csiProvisionerSecretNamespace`.
+# The value is the prefix of the deprecated names, or None if there are no such names.
 SECRET_KEYS = {
     "secret": None,
     "provisioner-secret": "csiProvisionerSecret",
@@ -37,8 +41,9 @@ def storage_class(random: Random, traits: Traits, secret_namespace: str, nodes: 
         if random.random() >= (share / 2 if purpose == "secret" else share):
             continue
         suffixes = ["", "-${pvc.name}", "-${pvc.namespace}.${pvc.name}", f"-${{pvc.annotations['{TEAM}']}}"]
-        # The test can create a Secret that is named after the PV only once the PVC exists. With immediate binding, that
-        # is too late for CreateVolume. So the Secret for CreateVolume uses `${pv.name}` only with WaitForFirstConsumer.
+        # Use `${pv.name}` in a Secret's name only if the test can create that Secret in time. The PV's name is derived
+        # from the PVC's UID, so the test has to create the PVC before the Secret. With immediate binding, that is too
+        # late for "secret" and "provisioner-secret": the provisioner reads them for CreateVolume right away.
         if waits_for_consumer or purpose not in ("secret", "provisioner-secret"):
             suffixes.append("-${pv.name}")
         keys = [f"{RESERVED}{purpose}-name", f"{RESERVED}{purpose}-namespace"]
@@ -88,8 +93,11 @@ def snapshot_class(random: Random, secret_namespace: str, is_group: bool) -> dic
         ("group-snapshotter", "group-snapshotter-get") if is_group else ("snapshotter", "snapshotter-list")
     )
     parameters = plain_parameters(random)
-    # The placeholder that the test can append to each Secret's name. The Secret for creating a group snapshot gets no
-    # placeholder, because the snapshot-controller cannot resolve it for the group's member snapshots.
+    # A snapshot class can refer to two Secrets: one for creating snapshots, and one for looking them up. Each Secret's
+    # name may end with a placeholder, such as `${volumesnapshot.name}`.
+    #
+    # The exception is the Secret for creating a group snapshot. The snapshot-controller also needs its name for each
+    # snapshot in the group, and cannot resolve the placeholder there.
     suffixes = {creation: "" if is_group else "-${volumesnapshot.name}", lookup: f"-${{{kind}content.name}}"}
     for purpose, suffix in suffixes.items():
         if random.random() < 0.6:

@@ -102,8 +102,8 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
     if traits.can("GET_CAPACITY") and random.random() < 0.8:
         provisioner += ["--enable-capacity", "--capacity-ownerref-level=-1", *some("--capacity-for-immediate-binding")]
         provisioner += ["--kube-api-capacity-qps=200", "--kube-api-capacity-burst=200"]
-        # Poll so rarely that no periodic GetCapacity call happens during the test. Such a call would look like the
-        # retry of a failed call, which the test wants to check.
+        # Prevent periodic GetCapacity calls during the test. The test checks that the provisioner retries a failed
+        # GetCapacity call, and could mistake a periodic call for that retry.
         provisioner.append("--capacity-poll-interval=1h")
     flags = {
         "provisioner": provisioner,

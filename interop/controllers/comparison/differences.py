@@ -35,10 +35,11 @@ class Difference:
     path: tuple[str, ...]
     upstream: Any
     ours: Any
-    # The entire request or object that contains the differing field. It comes from the run with the upstream sidecars,
-    # or from our run if only our run has it.
+    # The entire CSI request or object that contains the differing field. This is the upstream sidecars' version if that
+    # version exists, and otherwise our controllers' version.
     whole: Json = field(compare=False)
-    # The description of the incident (an injected failure) that involved the object, or an empty string
+    # If the test has injected a failure into an operation on this object, this text describes that failure. An example
+    # is "Expand, no change, UNAVAILABLE". For all other objects, the text is empty.
     incident: str = ""
 
     def __str__(self) -> str:
@@ -78,12 +79,19 @@ def pair_up(upstream: list[Json], ours: list[Json]) -> Iterator[tuple[Json | Non
 
 
 def distance(first: Json, second: Json) -> int:
-    """Returns a number that grows with the differences between two requests. Different names and IDs count most."""
+    """Returns a score for how much two CSI requests differ. Equal requests have the score 0.
+
+    Each differing field adds 1. A top-level string, such as `name` or `volume_id`, adds 100 instead, because such a
+    difference usually means that the requests are for different volumes or snapshots.
+    """
     return sum(100 if len(path) == 1 and isinstance(value, str) else 1 for path, value, _ in fields(first, second))
 
 
 def fields(upstream: Any, ours: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
-    """Yields the path and both values of each field that differs. Lists in a different order count as different."""
+    """Compares two JSON values, and yields (field path, upstream value, our value) for each field that differs.
+
+    A list is compared as a whole, so the order of its items matters.
+    """
     if upstream == ours:
         return
     if path and {type(upstream), type(ours)} == {dict, type(None)} and (upstream or ours):

@@ -16,12 +16,15 @@ NON_FINAL_CODES = ["DEADLINE_EXCEEDED", "UNAVAILABLE", "ABORTED", "CANCELLED"]
 
 @dataclass
 class CallFailure:
-    """A rule that makes the driver return the gRPC error `code` for calls of `method` whose request has `text`."""
+    """Describes which CSI calls the simulated driver fails with the gRPC error `code`.
+
+    A call fails if its method is `method` and the JSON form of its request contains the string `text`.
+    """
 
     method: str
     text: str
     code: str
-    # Whether the storage carries out the call before the driver returns the error
+    # If true, the call takes effect although it returns an error. For example, CreateVolume still creates the disk.
     is_applied: bool
     # The driver stops returning the error when `count`, the number of failed calls, reaches this limit.
     limit: float

@@ -19,7 +19,7 @@ from controllers.comparison.side import Side
 from controllers.comparison.workload import Action, Goal
 
 INCIDENTS_PER_ROUND = 6
-# How often each operation is chosen, relative to the others
+# The relative probability that the test chooses each operation for an injected failure
 WEIGHTS: dict[type[Operation], float] = {
     operations.Provision: 2,
     operations.Clone: 2,
@@ -45,8 +45,8 @@ class Incident:
         self.operation, self.name = operation, operation.name
         self._change = random.choice(operation.changes()) if random.random() < 0.7 else None
         kinds = [kind for kind in operation.dependencies if kind != ATTRIBUTES_CLASS or traits.can("MODIFY_VOLUME")]
-        # The test makes the operation fail either through a missing object of this kind, such as a Secret, or, if this
-        # is None, through gRPC errors from the driver.
+        # The kind of object, such as "Secret", that will be missing so that the operation fails. If this is None, the
+        # operation fails because the driver returns gRPC errors.
         self._missing_kind = random.choice(kinds) if kinds and random.random() < 0.25 else None
         code = random.choice(FINAL_CODES + NON_FINAL_CODES)
         is_applied = code in NON_FINAL_CODES and random.random() < 0.5
@@ -102,7 +102,7 @@ class Incident:
 @dataclass
 class IncidentRound:
     incidents: list[Incident]
-    # The signal with which the test restarts the controllers while the operations fail, or None for no restart
+    # If set, the test stops the controllers with this signal while the operations are failing, and starts them again.
     restart: Signals | None
 
 
@@ -121,8 +121,9 @@ def incident_rounds(seed: int, traits: Traits, side: Side, publishes_capacity: b
 
     plans = [(choose_operations(), None), (choose_operations(), random.choice([SIGKILL, SIGTERM]))]
     if publishes_capacity:
-        # Test the retry of a failed GetCapacity in a separate first batch. In the other batches, each new volume causes
-        # a GetCapacity call, which would look like a retry.
+        # Check that the provisioner retries a failed GetCapacity call. Do this first, in a batch that creates no
+        # volumes. The provisioner also calls GetCapacity after it creates a volume, and the test could mistake that
+        # call for the retry.
         plans.insert(0, ([operations.PublishCapacity] * 2, None))
     for round_number, (kinds, restart) in enumerate(plans, 1):
         chosen = [kind(side, f"incident{round_number}{number}", random) for number, kind in enumerate(kinds)]

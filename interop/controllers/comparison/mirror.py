@@ -12,7 +12,8 @@ KINDS.update(
     VolumeGroupSnapshotClass=(GROUP_SNAPSHOTS, "volumegroupsnapshotclasses", False),
     VolumeGroupSnapshotContent=(GROUP_SNAPSHOTS, "volumegroupsnapshotcontents", False),
 )
-# The kinds of objects to compare. The sidecars either write these objects or indirectly determine their status.
+# The kinds of objects to compare. The sidecars write most of these objects themselves, and affect the others
+# indirectly. For example, a VolumeSnapshot gets its status from the VolumeSnapshotContent that the sidecar updates.
 COMPARED_KINDS = ["PersistentVolumeClaim", "PersistentVolume", "VolumeAttachment", "CSIStorageCapacity", "Lease"]
 COMPARED_KINDS += ["VolumeSnapshot", "VolumeSnapshotContent", "VolumeGroupSnapshot", "VolumeGroupSnapshotContent"]
 # The comparison ignores events from these Kubernetes controllers, because they are not under test.
@@ -25,10 +26,11 @@ class AllNamespaces(Api):
 
 
 class Mirror:
-    """A cache of Kubernetes objects and events, which watches keep up to date.
+    """A cache of Kubernetes objects and events. Like an informer, it watches the API server for changes.
 
-    Several test runs share the cluster, so the cache groups the objects by their "owner", the name of their test run.
-    Each run uses this name as its namespace, and as the first part of its driver's name.
+    Several test runs share the cluster, so the cache groups the objects by the name of their run, such as "seed7-ours".
+    For a namespaced object, this name is the namespace. For any other object, such as a PV, it is the first part of the
+    driver's name, "seed7-ours.example.com".
     """
 
     def __init__(self) -> None:

@@ -25,10 +25,10 @@ class Operation(ABC):
     """A user's request, such as a volume expansion, for which a controller calls one CSI method."""
 
     method: str
-    # The controller capability that the driver needs
+    # The CSI controller capability that the driver must have for this operation, such as EXPAND_VOLUME
     capability: str
-    # The kinds of objects that the operation needs. To make the operation fail, the test deletes such an object for a
-    # while.
+    # The kinds of objects without which the operation fails. To cause a failure, the test can delete such an object or
+    # create it late.
     dependencies: tuple[str, ...] = ("Secret",)
     # The Kubernetes kinds, such as VolumeSnapshotClass, that the operation needs in addition to its StorageClass
     other_classes: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class Operation(ABC):
         self.side, self.name = side, name
         self.class_name, self.node = f"{side.name}-{name}", f"{side.name}-node0"
         self.waits_for_node = random.random() < 0.4
-        # The kind and name of the object that requests the operation
+        # The kind and name of the object that the controller works on, such as the PVC during an expansion
         self.subject = (PVC, name)
         self.is_deleted = False
         # The kinds of objects, such as "Secret", that are missing on purpose until `provide_withheld` creates them
@@ -45,7 +45,7 @@ class Operation(ABC):
         self.pv = ""
 
     def prepare(self) -> Action:
-        """Creates the objects that have to exist before the request."""
+        """Creates the objects that the operation starts from, such as the bound PVC that will be expanded."""
         yield from self._create_bound_pvc(self.name)
 
     @abstractmethod
@@ -54,7 +54,10 @@ class Operation(ABC):
 
     @abstractmethod
     def is_done(self) -> object:
-        """Returns whether the objects have reached the state that the user has last requested."""
+        """Returns whether the operation has finished, for example whether the PVC has its new size.
+
+        The user's latest change counts. For example, if the user has deleted the PVC, the volume must be deleted.
+        """
 
     def changes(self) -> list[Change]:
         """Returns the ways in which a user can disturb the operation between two retries, such as deleting its PVC."""
@@ -199,7 +202,7 @@ class Restore(Clone):
 
 class DeleteVolume(Operation):
     method, capability = "DeleteVolume", "CREATE_DELETE_VOLUME"
-    # The Secret is not a dependency here, because the provisioner calls DeleteVolume even if the Secret is missing.
+    # The test cannot make this operation fail by deleting the Secret. The provisioner calls DeleteVolume anyway.
     dependencies = ()
     is_retained = False
 
@@ -277,8 +280,8 @@ class Expand(Operation):
     def act_as_kubernetes(self) -> None:
         if self.is_deleted or self._field("status.allocatedResourceStatuses.storage") != "NodeResizePending":
             return
-        # Read the PVC from the API server. With a stale cache, the simulated kubelet could mark the same expansion as
-        # finished twice.
+        # The code below finishes the expansion, as the kubelet would. First check the PVC on the API server, because
+        # the cache can still show NodeResizePending after an earlier call has finished the expansion.
         status = self.side.api.get(*self.subject)["status"]
         if status.get("allocatedResourceStatuses") == {"storage": "NodeResizePending"}:
             capacity = self.side.api.get(PV, self.pv)["spec"]["capacity"]
@@ -392,7 +395,11 @@ class DeleteSnapshot(TakeSnapshot):
 
 
 class PublishCapacity(Operation):
-    """Changes a pool's free capacity, and edits its StorageClass so that the provisioner calls GetCapacity."""
+    """An operation in which the provisioner has to update its CSIStorageCapacity objects.
+
+    The test changes the free capacity that the driver reports for a StorageClass. It then edits a label of the
+    StorageClass, which makes the provisioner call GetCapacity again.
+    """
 
     method, capability = "GetCapacity", "GET_CAPACITY"
     dependencies = ()

@@ -14,8 +14,9 @@ from controllers.comparison.differences import Record
 from controllers.comparison.side import Side
 
 VOLATILE = ["managedFields", "generation"]
-# These lists are sorted before the comparison, because their order is arbitrary. Several controllers add finalizers and
-# conditions, and upstream builds `matchExpressions` from a Go map.
+# The list fields that the test sorts before it compares them, because their order is arbitrary. The order of finalizers
+# and conditions depends on which controller writes first. The upstream provisioner builds `matchExpressions` by
+# iterating over a Go map, which has a random order.
 UNORDERED = ["finalizers", "conditions", "matchExpressions"]
 GENERATED = re.compile(r"(?<![0-9a-f])(?:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{10,64})(?![0-9a-f])")
 # Matches timestamps since 2020. The comparison ignores them, because they differ between runs. The simulated driver
@@ -59,7 +60,10 @@ class Recorder:
         return record
 
     def _update_placeholders(self) -> None:
-        """Maps each UID and each hash in a generated name to a placeholder that is the same in every run."""
+        """Chooses a fixed text, such as `<UID of data1>`, to replace each UID and each hash in an object's name.
+
+        UIDs and hashes differ in every run, so the test would otherwise report them as differences.
+        """
         self._placeholders |= {
             name.removeprefix("csi-"): placeholder for name, placeholder in self.side.aliases.items()
         }

@@ -59,8 +59,9 @@ def is_saved_volume_handle(difference: Difference, _: Traits) -> bool:
     )
     if is_annotation and difference.path[-1] in ("csi-identity/publish-secret", "csi-identity/attachment-uid"):
         return True
-    # Only our attacher writes the annotation `volume-handle`. Accept this difference if the annotation's value is the
-    # expected volume handle, which `difference.name` contains in the form `<HANDLE on NODE>`.
+    # Our attacher saves the volume handle in an annotation, and the upstream attacher does not. Accept the annotation
+    # only if it has the right handle. The right handle is in `difference.name`, because the test shows the name of each
+    # VolumeAttachment as `csi-<HANDLE on NODE>`.
     return (
         is_annotation
         and difference.path[-1].endswith("/volume-handle")
@@ -125,5 +126,8 @@ RULES = [
 
 
 def explain(difference: Difference, traits: Traits) -> str | None:
-    """Returns the title of the table row in upstream.md that documents a difference, or None if no row does."""
+    """Looks up a difference among the intended differences, which docs/explanation/upstream.md lists in tables.
+
+    Returns the first cell of the matching table row, or None if the difference is not intended.
+    """
     return next((rule.row for rule in RULES if rule.matches(difference, traits)), None)

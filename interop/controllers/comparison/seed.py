@@ -23,15 +23,16 @@ from controllers.comparison.side import Side
 from controllers.comparison.workload import Action, Goal, Workload
 from harness.runner import ComparisonResult
 
-# The timeout in seconds for one round, which is a batch of concurrent actions
+# How many seconds the controllers get to finish one round. A round is a batch of simulated user actions, such as
+# creating PVCs, that run concurrently.
 ROUND_LIMIT = 120
 # A difference is reported only after the recorded requests and objects have not changed for this many seconds.
 SETTLE_TIME = 15
-# How many seconds the test waits for the controllers to notice a user's change. This is longer than their longest
-# backoff.
+# How many seconds the controllers get to react after the test has edited or deleted an object. This is longer than
+# `--retry-interval-max` in side.py, so that the controllers have time to retry a failed call.
 NOTICE_TIME = 3
-# How many seconds the test waits for the controllers to recover from an injected failure. This is enough for a restart
-# and a Lease expiry.
+# How many seconds the test waits for the controllers to recover from an injected failure. This includes the time that a
+# restarted controller may have to wait until the previous leader's Lease expires.
 RECOVERY_LIMIT = 60
 # How often an upstream sidecar is allowed to restart before the test fails. Restarts happen on a busy machine, because
 # the sidecar exits if GetPluginInfo takes over a second.
@@ -46,7 +47,8 @@ class Stuck(Exception):
 class Result(ComparisonResult):
     # The number of distinct requests that our controllers sent for each CSI method
     calls: dict[str, int] = field(default_factory=dict[str, int])
-    # The description of each injected failure, and who has recovered from it: "upstream", "ours", both or neither
+    # One pair for each injected failure: its description, and a list of who has recovered from it. The list can contain
+    # "upstream" (the upstream sidecars) and "ours" (our controllers).
     incidents: list[tuple[str, list[str]]] = field(default_factory=list[tuple[str, list[str]]])
 
 
@@ -64,8 +66,9 @@ class Comparison:
         self._reported: set[str] = set()
         # Maps the name of each incident (an operation with an injected failure) to its description for reports.
         self._descriptions: dict[str, str] = {}
-        # The names of the operations that our controllers or the upstream sidecars did not finish after an injected
-        # failure. The comparison skips the objects of these operations.
+        # The names of the operations, such as volume expansions, that did not finish after an injected failure. A name
+        # is added even if only our controllers or only the upstream sidecars did not finish. The test does not compare
+        # the objects of these operations.
         self._unfinished: set[str] = set()
 
     def run(self, only_incidents: bool) -> Result:
@@ -141,9 +144,11 @@ class Comparison:
                 self.result.problems.append(f"in round {number}, only upstream can {goals[0].text}")
 
     def _wait_for_recovery(self, upstream_goals: list[Goal], our_goals: list[Goal]) -> None:
-        """Waits until our controllers have finished the operations that failed earlier, or until a timeout.
+        """Waits for the operations to finish, after the test has stopped making them fail.
 
-        For the upstream sidecars, it waits only `SETTLE_TIME` seconds. A `Goal` is one operation's expected result.
+        Each goal is the expected result of one operation, such as a bound PVC. Our controllers get up to
+        `RECOVERY_LIMIT` seconds. If only upstream goals remain, the wait ends once `SETTLE_TIME` seconds have passed in
+        total, because the test does not require the upstream sidecars to recover.
         """
         start = time.monotonic()
         while time.monotonic() < start + RECOVERY_LIMIT:
@@ -152,16 +157,16 @@ class Comparison:
             upstream_open, ours_open = (
                 [goal for goal in goals if not goal.is_reached()] for goals in (upstream_goals, our_goals)
             )
-            # Wait a few seconds even if our controllers seem to be finished, because their next retry can still change
-            # the result, for example by creating a volume.
+            # Wait at least `NOTICE_TIME` seconds, because an operation can look finished while a retry is pending. For
+            # example, a retry of CreateVolume can still create a disk after the PVC has been deleted.
             if not ours_open and time.monotonic() > start + (SETTLE_TIME if upstream_open else NOTICE_TIME):
                 return
 
     def _differences(self, upstream: Record, ours: Record) -> list[Difference]:
         """Returns the differences between the run with the upstream sidecars and the run with our controllers.
 
-        Once the test has injected failures, CSI requests and Kubernetes events are no longer compared. The objects of
-        an operation are then compared only if both runs have finished that operation.
+        After the first injected failure, this skips CSI requests and Kubernetes events, because they depend on the
+        number and order of retries. It also skips the objects of each operation that one or both runs did not finish.
         """
         if not self.result.incidents:
             return list(compare(upstream, ours))
@@ -173,9 +178,12 @@ class Comparison:
         return differences
 
     def _compare(self, number: int) -> None:
-        """Waits until the requests and objects stop changing, and adds the unintended differences to the result.
+        """Compares our controllers with the upstream sidecars, and adds each new problem to `self.result`.
 
-        The wait is needed because controllers still write objects and events after, for example, a PVC is bound.
+        A problem is a difference in the CSI requests or objects that rules.py does not list as intended.
+
+        The method first waits until the requests and objects stop changing. For example, a controller can still emit an
+        event after the PVC is bound.
         """
         records: list[Record] = []
         changed, deadline = 0.0, time.monotonic() + ROUND_LIMIT

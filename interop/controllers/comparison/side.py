@@ -34,9 +34,10 @@ class Side:
         # Simulate a pod with `hostNetwork`, whose host name has dots and differs from the pod's name.
         self.pod = Pod(f"{self.name}.example.com", self.name, self.driver.socket, logs)
         self.pod.environment["POD_NAME"] = "controller-0"
-        # Maps the hashed name of each VolumeAttachment to a readable placeholder with its volume handle and node.
+        # Maps the name of each VolumeAttachment, `csi-HASH`, to the text `<HANDLE on NODE>`. The test replaces the hash
+        # with this text, because the hash differs between the two runs that it compares.
         self.aliases: dict[str, str] = {}
-        # The intermediate states of objects that `save_state` has saved for the comparison
+        # The objects as they were when `save_state` was called, such as a PVC in the middle of an expansion
         self.saved_states: dict[tuple[str, str], Json] = {}
         self._created: list[tuple[str, str]] = []
         self._secrets: set[tuple[str, str]] = set()
@@ -57,7 +58,10 @@ class Side:
         self.start(flags)
 
     def close(self) -> None:
-        """Stops the sidecars and the driver, and deletes their objects, which would slow down later seeds."""
+        """Stops the sidecars and the driver, and deletes the Kubernetes objects of this test run.
+
+        All test runs share one cluster, so leftover objects would slow down the later runs.
+        """
         self.pod.stop()
         self.driver.stop()
         left = list(self.mirror.objects[self.name])
@@ -87,7 +91,10 @@ class Side:
         return name
 
     def secret(self, namespace: str, name: str) -> Json:
-        """Creates a Secret unless it exists, and returns a reference to it. The Secret's data contains its own name."""
+        """Creates a Secret unless it exists, and returns its name and namespace.
+
+        The name and namespace are also in the Secret's data, so that a CSI request shows which Secret the sidecar read.
+        """
         if (namespace, name) not in self._secrets:
             self._secrets.add((namespace, name))
             secret = {"metadata": {"name": name}, "stringData": {"from": f"{namespace}/{name}", "key": " pä55\n"}}
@@ -99,12 +106,15 @@ class Side:
         return field(self.mirror.objects[self.name].get((kind, name)), *path.split("."))
 
     def size(self, kind: str, name: str, path: str) -> int:
-        """Returns the size in bytes from the object's field `PATH.storage`, such as `status.capacity.storage`."""
+        """Returns a storage size of an object in bytes. The path "spec.capacity" reads `spec.capacity.storage`."""
         number, unit = re.findall(r"(\d+)(.*)", self.get(kind, name, f"{path}.storage"))[0]
         return int(number) * (10 ** int(unit[1:]) if unit.startswith("e") else UNITS[unit])
 
     def save_state(self, kind: str, name: str, moment: str) -> None:
-        """Saves the current state of an object, so that the comparison also covers this intermediate state."""
+        """Saves an object as it is now, so that the test can compare this version after the object has changed.
+
+        `moment` labels the saved version in reports, for example "while it is attached".
+        """
         self.saved_states[kind, f"{name} {moment}"] = self.mirror.objects[self.name][kind, name]
 
     def events(self) -> list[tuple[str, str, str, str, str]]:

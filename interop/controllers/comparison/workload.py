@@ -32,7 +32,8 @@ class Goal:
     is_reached: Callable[[], object]
 
 
-# A user's action, as a generator. It changes Kubernetes objects, and yields each state that the test has to wait for.
+# A generator that simulates one action of a user. It yields a `Goal` whenever it has to wait for the controllers. For
+# example, it creates a PVC and yields the goal "the PVC is bound". The test resumes it when the PVC is bound.
 Action = Iterator[Goal]
 
 
@@ -77,7 +78,7 @@ class Workload:
         self.count = 0
 
     def prepare(self) -> None:
-        """Creates the namespaces, nodes and classes.
+        """Creates the namespaces, nodes, StorageClasses, VolumeAttributesClasses and snapshot classes.
 
         Call it before the sidecars start, so that their caches contain these objects from the beginning.
         """
@@ -115,10 +116,12 @@ class Workload:
                 side.create(f"{kind}Class", name, driver=side.driver_name, **known[name])
 
     def rounds(self) -> Iterator[list[Action]]:
-        """Yields rounds, which are lists of actions that run concurrently on different objects.
+        """Yields the simulated user actions in batches, which are called rounds.
 
-        The last rounds delete all PVCs and snapshots. To keep a seed reproducible, the actions of a round start in
-        order, and each action makes all its random choices before it first waits for the controllers.
+        The actions of one round run concurrently, on different objects. The last rounds delete all PVCs and snapshots.
+
+        The same seed must always give the same workload, however fast the controllers are. So the caller must start the
+        actions in list order, and each action must make all its random choices before its first `yield`.
         """
         can, traits = self.traits.can, self.traits
         weights: dict[Callable[[], Action], float] = {
@@ -171,8 +174,8 @@ class Workload:
         csi = self._csi_source(volume.handle)
         if random.random() < 0.6:
             csi["controllerExpandSecretRef"] = side.secret(side.secret_namespace, "imported-expand")
-        # A provisioner deletes only the PVs whose `provisioned-by` annotation names its driver. Omit the annotation if
-        # the volume has to be kept.
+        # The `provisioned-by` annotation allows the provisioner of this driver to delete the PV. A PV that has to
+        # outlive its PVC does not need the annotation.
         annotations = {} if volume.is_retained else {"pv.kubernetes.io/provisioned-by": side.driver_name}
         parameters = self.storage_classes[volume.storage_class]["parameters"]
         if any("pvc.annotations" in value for value in parameters.values()):
