@@ -69,8 +69,8 @@ def _pv(world: World, pv: Json) -> str:
     pvc = world.view.get(PVC, claim["name"])
     if pvc and uid(pvc) == claim.get("uid") and pvc["spec"].get("volumeName", name(pv)) == name(pv):
         return ""
-    # The PV has no PVC, so it should have been deleted. The exception is a PV with the reclaim policy Retain that
-    # points to the same disk as another PV. The test keeps such a PV on purpose, to protect the disk from deletion.
+    # The test cleans up every PV that has no PVC, with one exception. It keeps a PV with the reclaim policy Retain if
+    # another PV has the same disk. This checks that our provisioner does not delete a disk that is still retained.
     return "" if is_live(pv) and is_retained(pv) and world.view.other_pvs_of_disk(pv) else "outlives its PVC"
 
 

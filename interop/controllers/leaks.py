@@ -106,8 +106,8 @@ def _excuse_disk(world: World, disk: Disk) -> str:
     # Also count the provisioner as stopped if it paused because it could not renew its Lease. In that case, the
     # provisioner logs a "possible leak" warning for this disk that contains the words "was not active".
     has_stopped |= world.is_central and _is_reported(world, disk.name, "was not active")
-    # Check whether the PVC for which this disk was created got a different disk in the end. That happens if the
-    # scheduler moves the PVC to another node.
+    # This disk has no PV. Check whether its PVC got a PV for another disk with the same name, `pvc-UID`. That happens
+    # if the scheduler moves the PVC to another node.
     has_other_disk = any(f"pvc-{pvc_uid(lifecycle.object)}" == disk.name for lifecycle in world.view.lifecycles(PV))
     if (has_stopped or has_other_disk) and _is_reported(world, disk.name):
         return REPORTED_DISK

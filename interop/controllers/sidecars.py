@@ -35,7 +35,7 @@ class Container:
             self._process.send_signal(number)
 
     def stop(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Stops the container without a restart. As in a pod, the process is killed if it still runs after 30 s."""
+        """Stops the container with this signal, and does not restart it. After 30 s, SIGKILL follows."""
         with self._lock:
             self._is_stopped = True
             self._process.send_signal(number)
@@ -74,7 +74,7 @@ class Pod:
     def sidecar(self, role: str, *flags: str, upstream: bool = False) -> Container:
         """Starts the sidecar `csi-ROLE`, such as csi-provisioner.
 
-        With `upstream`, it runs the upstream sidecar instead of csi-identity.
+        By default, the container runs our binary. With `upstream`, it runs the upstream binary.
         """
         program = (BUILT if upstream else OURS.parent) / f"csi-{role}"
         return self._start(role, program, f"--csi-address={self.socket}", *flags)

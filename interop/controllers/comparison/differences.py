@@ -38,8 +38,8 @@ class Difference:
     # The entire CSI request or object that contains the differing field. This is the upstream sidecars' version if that
     # version exists, and otherwise our controllers' version.
     whole: Json = field(compare=False)
-    # If the test has injected a failure into an operation on this object, this text describes that failure. An example
-    # is "Expand, no change, UNAVAILABLE". For all other objects, the text is empty.
+    # Describes the failure that the test has injected for this Kubernetes object, or is empty. The text names the
+    # operation, what the user did meanwhile, and the error, as in "Expand, no change, UNAVAILABLE".
     incident: str = ""
 
     def __str__(self) -> str:
