@@ -488,20 +488,22 @@ async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_separate_pv_
  {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());
-    let request = "GET persistentvolumes";
-    // The first list of PVs fails, so the provisioner receives the PVCs before the PVs.
-    cluster.api.inject_fault(InjectedFault {
-        request,
-        status: 500,
-        times: 1,
-        applies_request: false,
-    });
+    // The streamed list of PVs and its fallback both fail once, so the provisioner receives the
+    // PVCs before the PVs.
+    for request in ["WATCH persistentvolumes", "GET persistentvolumes"] {
+        cluster.api.inject_fault(InjectedFault {
+            request,
+            status: 500,
+            times: 1,
+            applies_request: false,
+        });
+    }
     for number in 0..10 {
         cluster.create_pvc(&number.to_string(), &[]);
     }
     cluster.run_controllers();
     eventually("all PVCs have a PV", || cluster.api.list("persistentvolumes").len() == 10).await;
-    assert!(cluster.api.request_count(request) < 10);
+    assert!((1..10).contains(&cluster.api.request_count("GET persistentvolumes")));
 }
 
 #[tokio::test]
