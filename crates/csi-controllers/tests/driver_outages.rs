@@ -94,7 +94,7 @@ const NAMESPACES: [&str; 3] = ["shop", "blog", "wiki"];
 /// its calls with `error`. The controller is not started yet.
 async fn start_with_failing_driver(controller: Controller, error: Status) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(controller).await;
-    cluster.set_flags("--retry-interval-max=1s");
+    cluster.set_flags("--retry-interval-start=3s --retry-interval-max=3s");
     cluster.driver.fail_next_calls(vec![error; 10_000]);
     cluster
 }

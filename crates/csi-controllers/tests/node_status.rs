@@ -111,7 +111,7 @@ impl TestNode {
             ..Options::default()
         };
         let mut settings = Settings::default();
-        settings.probe_interval = Duration::from_millis(20);
+        settings.probe_interval = Duration::from_millis(100);
         settings.identity.publish_identity = true;
         settings.identity.startup_taint = Some(STARTUP_TAINT.to_owned());
         csi_controllers::start_with(monitor, &plugin, options, settings).await.unwrap()

@@ -189,7 +189,9 @@ pub(crate) fn poll_until_some<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
             return value;
         }
         assert!(start.elapsed() < WAIT_TIMEOUT, "still waiting after {WAIT_TIMEOUT:?}");
-        thread::sleep(Duration::from_millis(10));
+        // The pauses grow, because many attempts start a process, which slows down other tests.
+        let pause = start.elapsed() / 4;
+        thread::sleep(pause.clamp(Duration::from_millis(10), Duration::from_millis(200)));
     }
 }
 
