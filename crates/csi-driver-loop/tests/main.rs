@@ -8,6 +8,7 @@ mod container;
 mod controller;
 mod crash;
 mod data_dir;
+mod devices;
 mod faults;
 mod freeze;
 #[cfg(feature = "virtual-machine")]

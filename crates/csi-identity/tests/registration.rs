@@ -202,3 +202,25 @@ async fn reading_the_registration_status_file_fails_after_the_registrar_that_wro
     // A process that another test has just forked shares the file lock until it calls `exec`.
     wait_until(async || AgentStatus::read(&file).is_err()).await;
 }
+
+#[tokio::test]
+async fn a_second_registrar_reports_that_the_registration_socket_is_in_use() {
+    let node = TestNode::new();
+    let _plugin = node.serve_plugin_with_node_id("node-1");
+    let mut first = node.start_agent(node.agent_options()).await;
+    first.wait_for(RegistrationState::WaitingForKubelet).await;
+    let mut second = node.start_agent(node.agent_options()).await;
+    let status = second.wait_for(RegistrationState::Blocked).await;
+    assert!(status.reason.contains("another registrar"), "{status}");
+}
+
+#[tokio::test]
+async fn the_kubelet_gets_a_response_although_its_refusal_removes_the_socket() {
+    let node = TestNode::new();
+    let _plugin = node.serve_plugin_with_node_id("node-1");
+    let _agent = node.start_agent(node.agent_options()).await;
+    let (_, mut kubelet) = node.get_info().await;
+    let refusal = RegistrationStatus { plugin_registered: false, error: "node is full".into() };
+    let response = timeout(TEST_TIMEOUT, kubelet.notify_registration_status(refusal)).await;
+    assert!(matches!(response, Ok(Ok(_))), "{response:?}");
+}

@@ -313,3 +313,25 @@ async fn a_driver_that_keeps_closing_its_connection_is_checked_once_per_second()
     tokio::spawn(bind_agent(&node, true).await.run_until(pending()));
     assert!(driver.time_for_calls(5).await > Duration::from_secs(3));
 }
+
+#[tokio::test]
+async fn metrics_show_the_readiness_without_any_health_request() {
+    for (behaviour, line) in [
+        (Behaviour::SucceedsAfter(Duration::ZERO), "csi_plugin_ready 1"),
+        (Behaviour::Fails, "csi_plugin_ready 0"),
+    ] {
+        let node = TestNode::new();
+        SlowDriver::start(&node, "Probe", behaviour);
+        let address = start_health_agent(&node, TEST_TIMEOUT).await;
+        wait_until(async || http_get(address, "/metrics").await.body.contains(line)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn periodic_probe_calls_keep_their_interval_while_probe_succeeds() {
+    let node = TestNode::new();
+    let driver = SlowDriver::start(&node, "Probe", Behaviour::SucceedsAfter(Duration::ZERO));
+    let monitor = bind_agent(&node, false).await.monitor();
+    tokio::spawn(async move { monitor.keep_probing(Duration::from_secs(1)).await });
+    assert!(driver.time_for_calls(3).await < Duration::from_secs(3));
+}

@@ -57,6 +57,10 @@ pub(crate) struct SlowDriverState {
     pub(crate) attach_errors: Vec<Status>,
     /// The error that every call of `detach_volume` returns instead of detaching the volume.
     pub(crate) detach_error: Option<Status>,
+    /// The error that every call of `delete_volume` returns after it has deleted the volume.
+    pub(crate) delete_error: Option<Status>,
+    /// The error that the next call of `find_volume` for a missing volume returns.
+    pub(crate) missing_volume_error: Option<Status>,
     /// The zone in which the driver creates every volume, regardless of the request.
     pub(crate) zone: Option<Topology>,
     /// The error that the next `create_volume` returns. One second after that error, a volume in an
@@ -146,6 +150,11 @@ impl Volumes for SlowDriver {
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status> {
         self.simulate_call("find", call).await;
         let mut state = self.state();
+        if !state.volumes.contains_key(id)
+            && let Some(error) = state.missing_volume_error.take()
+        {
+            return Err(error);
+        }
         Ok(state.stale_lookups.pop().unwrap_or_else(|| state.volumes.get(id).cloned()))
     }
 
@@ -182,12 +191,12 @@ impl Volumes for SlowDriver {
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
-        let SlowDriverState { volumes, ids, .. } = &mut *self.state();
+        let SlowDriverState { volumes, ids, delete_error, .. } = &mut *self.state();
         volumes.remove(id);
         if let Some(ids) = ids {
             ids.retain(|_, known| known != id);
         }
-        Ok(())
+        delete_error.clone().map_or(Ok(()), Err)
     }
 
     fn volume_context(&self, new: &NewVolume<StringMap>) -> StringMap {

@@ -1,6 +1,8 @@
 //! Tests that the service draws no unsafe conclusion from what it remembers or cannot see. Time is
 //! simulated.
 
+use std::time::SystemTime;
+
 use csi_identity::proto::csi::v1::controller_server::Controller;
 use csi_volumes::{Remote, Snapshot, Volume};
 use tokio::time::{Instant, sleep};
@@ -217,4 +219,62 @@ async fn create_snapshot_does_not_delete_a_failed_snapshot_that_existed_before_t
     assert!(!snapshot_and_check_ready(&service).await.unwrap());
     assert_fails(snapshot_and_check_ready(&service).await, Code::Internal, "the bucket is full");
     assert!(driver.state().snapshot.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_not_found_from_remote_storage_counts_as_a_successful_deletion() {
+    for (is_remote, code, expected) in [
+        (true, Code::NotFound, Ok(())),
+        (true, Code::Internal, Err(Code::Internal)),
+        (false, Code::NotFound, Err(Code::NotFound)),
+    ] {
+        let driver = SlowDriver::with_volume();
+        driver.state().delete_error = Some(Status::new(code, "no"));
+        let service = if is_remote { driver.remote_service() } else { driver.service() };
+        assert_eq!(delete(&service, "fast/a").await.map_err(|error| error.code()), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lookup_that_confirms_a_deletion_is_retried_only_after_a_transient_error() {
+    for (code, succeeds) in [(Code::Unavailable, true), (Code::PermissionDenied, false)] {
+        let driver = SlowDriver::with_volume();
+        driver.state().missing_volume_error = Some(Status::new(code, "no"));
+        assert_eq!(delete(&driver.remote_service(), "fast/a").await.is_ok(), succeeds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_is_not_deleted_while_the_backend_is_creating_it() {
+    let driver = SlowDriver::default();
+    driver.state().snapshot = Some(Snapshot::pending("monday"));
+    let message = DeleteSnapshotRequest { snapshot_id: "monday".into(), ..Default::default() };
+    let result = driver.remote_service().delete_snapshot(with_15_s_timeout(message)).await;
+    assert_fails(result, Code::Aborted, "not yet idle");
+    assert!(driver.state().snapshot.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ready_volume_or_snapshot_that_was_deleted_by_hand_can_be_created_again() {
+    let driver = SlowDriver::default();
+    let service = driver.remote_service();
+    for _ in 0..2 {
+        driver.state().volumes.clear();
+        assert_eq!(create(&service, request_in_pool("a")).await.unwrap(), "fast/a");
+    }
+    driver.state().snapshot = Some(Snapshot::finished("monday", "fast/a", 0, SystemTime::now()));
+    assert!(snapshot_and_check_ready(&service).await.unwrap());
+    driver.state().snapshot = None;
+    assert!(!snapshot_and_check_ready(&service).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn creating_and_polling_a_snapshot_waits_for_the_lag_only_at_the_start() {
+    let remote = Remote::default().lag(Duration::from_secs(5));
+    let service = SlowDriver::with_volume().service().remote(remote);
+    let start = Instant::now();
+    for _ in 0..2 {
+        snapshot_and_check_ready(&service).await.unwrap();
+    }
+    assert_eq!(start.elapsed().as_secs(), 5);
 }
