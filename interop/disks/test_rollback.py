@@ -1,6 +1,6 @@
 """Tests that volumes and snapshots survive a rollback to an earlier release, and the upgrade back to this version.
 
-The test is skipped until `interop/disks/run --release d5bd879` has built the releases.
+A release is skipped until its binary exists. `interop/disks/run --release d5bd879` builds all releases.
 """
 
 import pytest
@@ -12,10 +12,12 @@ from harness import build
 RELEASES = {commit: Version.released(commit) for commit in build.releases_since("d5bd879")}
 
 
-@pytest.mark.skipif(
-    not all(version.binary.exists() for version in RELEASES.values()), reason="needs the binaries of `--release`"
-)
-@pytest.mark.parametrize("release", RELEASES)
+def if_built(release):
+    is_missing = not RELEASES[release].binary.exists()
+    return pytest.param(release, marks=pytest.mark.skipif(is_missing, reason="needs the binaries of `--release`"))
+
+
+@pytest.mark.parametrize("release", [if_built(release) for release in RELEASES])
 @pytest.mark.parametrize("fs", ["ext4", "xfs"])
 def test_rollback_and_upgrade_keep_all_volumes(node, fs, release):
     node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
