@@ -71,7 +71,10 @@ impl TestNode {
         let disk = temp_dir.path().join("disk");
         fs::create_dir(&disk).unwrap();
         run("truncate", &["--size", size, path_str(&image)]);
-        run(&format!("mkfs.{fs_type}"), &["-q", path_str(&image)]);
+        // mkfs.btrfs inspects all mounted loop devices, and fails if another test detaches one.
+        let mut mkfs = Command::new(format!("mkfs.{fs_type}"));
+        mkfs.arg("-q").arg(&image);
+        wait_for("the disk is formatted", || mkfs.status().unwrap().success());
         // The mount is retried, because another test's driver may be replacing the free loop
         // device.
         let mut mount = Command::new("mount");
