@@ -185,12 +185,13 @@ pub(crate) fn wait_for(mut condition: impl FnMut() -> bool) {
 pub(crate) fn poll_until_some<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
+        let attempt_start = Instant::now();
         if let Some(value) = attempt() {
             return value;
         }
         assert!(start.elapsed() < WAIT_TIMEOUT, "still waiting after {WAIT_TIMEOUT:?}");
-        // The pauses grow, because many attempts start a process, which slows down other tests.
-        let pause = start.elapsed() / 4;
+        // An expensive attempt, such as one that starts a process, leaves time for other tests.
+        let pause = attempt_start.elapsed() * 4;
         thread::sleep(pause.clamp(Duration::from_millis(10), Duration::from_millis(200)));
     }
 }
