@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 /// The maximum length of a Unix socket's path, in bytes. `sun_path` has 108 bytes on Linux and 104
 /// bytes on macOS, including the final NUL.
-const MAX_PATH_LEN: usize = if cfg!(target_os = "linux") { 107 } else { 103 };
+pub(crate) const MAX_PATH_LEN: usize = if cfg!(target_os = "linux") { 107 } else { 103 };
 
 /// The address of a Unix socket, such as `unix:///run/csi/csi.sock`.
 ///

@@ -38,6 +38,7 @@ mod endpoint;
 mod listener;
 mod path_error;
 mod serve;
+mod temp_dir;
 mod watch;
 
 pub use authority::Authority;
@@ -46,5 +47,6 @@ pub use connection::Connection;
 pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use listener::{BindError, BindOptions, Listener};
 pub use serve::{Limits, ServeError, ServeOptions, serve};
+pub use temp_dir::temp_dir;
 pub use watch::PathWatch;
 pub use {hyper, tokio, tonic};
