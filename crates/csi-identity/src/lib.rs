@@ -29,7 +29,7 @@
 //!
 //! # The Identity service
 //!
-//! ```no_run,standalone_crate
+//! ```no_run
 #![doc = include_str!("../examples/identity.rs")]
 //! ```
 //!
@@ -58,7 +58,7 @@
 //!
 //! This driver implements the gRPC calls itself:
 //!
-//! ```no_run,standalone_crate
+//! ```no_run
 #![doc = include_str!("../examples/driver.rs")]
 //! ```
 //!

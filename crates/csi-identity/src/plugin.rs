@@ -211,7 +211,7 @@ impl Plugin {
     /// the outcome is unknown, return UNAVAILABLE or DEADLINE_EXCEEDED. For most other codes,
     /// Kubernetes assumes that nothing was created and does not clean up.
     ///
-    /// ```no_run,standalone_crate
+    /// ```
     /// use csi_identity::proto::csi::v1::controller_server::Controller;
     /// use csi_identity::{ControllerCapability, Plugin};
     ///

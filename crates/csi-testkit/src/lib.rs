@@ -6,7 +6,7 @@
 //! `verify` checks the driver's responses against the rules of CSI, gRPC and Kubernetes. [`Node`]
 //! is a simulated node, whose kubelet registers the driver.
 //!
-//! ```no_run,standalone_crate
+//! ```
 //! use csi_identity::Plugin;
 //! use csi_testkit::{Node, verify};
 //!

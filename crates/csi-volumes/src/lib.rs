@@ -4,7 +4,7 @@
 //! [`ControllerService`] does the rest of CSI: sizes, idempotency, access modes, parameters,
 //! topology, pagination and error codes.
 //!
-//! ```no_run,standalone_crate
+//! ```
 //! use csi_identity::Plugin;
 //! use csi_identity::tonic::{self, Status};
 //! use csi_volumes::{Call, ControllerService, Kind, NewVolume, Volume, Volumes};
