@@ -2,10 +2,9 @@
 
 import shutil
 import subprocess
-import tempfile
-from contextlib import suppress
 from pathlib import Path
 
+from harness.installation import install_once
 from harness.processes import BUILT, Failure
 
 PACKAGES = BUILT / "conda"
@@ -13,20 +12,17 @@ PACKAGES = BUILT / "conda"
 
 def install(package: str, version: str) -> Path:
     """Returns the directory with the package's binaries. It needs the network only the first time."""
-    directory = binaries(package, version).parent
-    if not directory.exists():
+
+    def create(new: Path) -> None:
         if not shutil.which("micromamba"):
             raise Failure(f"micromamba is needed to install {package} {version}; see https://mamba.readthedocs.io")
-        PACKAGES.mkdir(exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=PACKAGES) as temporary:
-            # These are Go binaries. They need no other package, and work in any directory.
-            options = ["--yes", "--quiet", "--no-deps", "--override-channels", "--channel=conda-forge"]
-            command = ["micromamba", "create", *options, f"--prefix={temporary}/new", f"{package}=={version}"]
-            if subprocess.run(command, check=False).returncode:
-                raise Failure(f"cannot install {package} {version}; try `micromamba search -c conda-forge {package}`")
-            # Another run may have been faster.
-            with suppress(OSError):
-                Path(temporary, "new").rename(directory)
+        # These are Go binaries. They need no other package, and work in any directory.
+        options = ["--yes", "--quiet", "--no-deps", "--override-channels", "--channel=conda-forge"]
+        command = ["micromamba", "create", *options, f"--prefix={new}", f"{package}=={version}"]
+        if subprocess.run(command, check=False).returncode:
+            raise Failure(f"cannot install {package} {version}; try `micromamba search -c conda-forge {package}`")
+
+    install_once(binaries(package, version).parent, create)
     return binaries(package, version)
 
 

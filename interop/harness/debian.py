@@ -5,10 +5,11 @@ import re
 import shlex
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+from harness.installation import install_once
 
 # What Debian's installer links to the directories of the same names in /usr
 MERGED_DIRECTORIES = ["bin", "lib", "sbin"]
@@ -50,16 +51,14 @@ class Apt:
         return self.unpack(parent / key, [name for name, _ in versions])
 
     def unpack(self, root: Path, packages: Sequence[str], finish: Callable[[Path], object] = id) -> Path:
-        """Unpacks packages into `root`, which is complete if it exists, and removes the older directories next to it.
+        """Unpacks packages into `root` once, and removes the older directories next to it.
 
         `finish` can change the files before they move to `root`.
         """
-        if root.exists():
-            return root
-        print("downloading", *packages, file=sys.stderr)
-        root.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=root.parent.parent) as name:
-            work, files = Path(name), Path(name, "files")
+
+        def fill(files: Path) -> None:
+            print("downloading", *packages, file=sys.stderr)
+            work = files.parent
             for directory in MERGED_DIRECTORIES:
                 (files / "usr" / directory).mkdir(parents=True)
                 (files / directory).symlink_to(f"usr/{directory}")
@@ -68,11 +67,10 @@ class Apt:
             for package in work.glob("*.deb"):
                 run("bash", "-o", "pipefail", "-c", extract, package, cwd=files)
             finish(files)
-            # Another run may have been faster.
-            if not root.exists():
-                for old in list(root.parent.iterdir()):
-                    old.rename(work / old.name)
-                files.rename(root)
+            for old in list(root.parent.glob("[!.]*")):
+                old.rename(work / old.name)
+
+        install_once(root, fill)
         return root
 
 

@@ -10,13 +10,14 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
 from typing import IO, Any, NoReturn, TypeVar
+
+from harness.installation import install_once
 
 INTEROP = Path(__file__).resolve().parent.parent
 PROGRAMS = INTEROP / "programs"
@@ -81,13 +82,8 @@ def use_pytest() -> None:
         if all(metadata.version(name) == version for name, version in (pin.split("==") for pin in pins)):
             return
     folder = BUILT / "-".join([sys.implementation.cache_tag, *pins]).replace("==", "-")
-    if not folder.exists():
-        with tempfile.TemporaryDirectory(dir=BUILT) as new:
-            pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-            subprocess.run([*pip, f"--target={new}/packages", *pins], check=True)
-            # Another run may have been faster.
-            with suppress(OSError):
-                Path(new, "packages").rename(folder)
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+    install_once(folder, lambda new: subprocess.run([*pip, f"--target={new}", *pins], check=True))
     sys.path.insert(0, str(folder))
     importlib.invalidate_caches()
 

@@ -95,7 +95,7 @@ ALL = {
         "grpcio",
         PROGRAMS / "python",
         "python3 -c 'import ensurepip, venv'",
-        'python3 -m venv "$BUILT/python" && "$BUILT/python/bin/pip" install --quiet -r requirements.txt',
+        'python3 -m venv --clear "$BUILT/python" && "$BUILT/python/bin/pip" install --quiet -r requirements.txt',
         BUILT / "python",
         [f"{BUILT}/python/bin/python", f"{PROGRAMS}/python/client.py"],
         ["unix:///", "unix:/", "grpc.default_authority"],
