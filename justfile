@@ -14,7 +14,7 @@ lint-features:
     cargo clippy --package csi-identity --no-default-features --locked -- --deny warnings
     cargo clippy --package csi-controllers --no-default-features --features k8s-openapi/v1_37 --locked -- --deny warnings
 
-tools := "scripts/book/run scripts/cli-reference scripts/imports"
+tools := "scripts/book/run scripts/cli-reference scripts/imports scripts/repeat-tests"
 commands := "interop/run interop/bench interop/controllers/compare interop/controllers/run interop/disks/run interop/kernels interop/node_sidecars/compare interop/platforms/arm64 interop/platforms/nomad interop/upstream/run"
 
 # The Python, and the tests of the release script; pyright needs the packages of interop/requirements.txt
@@ -28,7 +28,7 @@ scripts:
     ruff check scripts/release
     pyright scripts/release/run scripts/release/rehearse scripts/release/*.py
     python3 scripts/release/test_release.py
-    cd interop && python3 -m pytest --quiet controllers/comparison node_sidecars upstream
+    cd interop && python3 -m pytest --quiet controllers/comparison harness node_sidecars upstream
 
 # Lists the new releases, flags and RPCs of the sidecars, Kubernetes and CSI that we lack; needs Go
 upstream *OPTIONS:
@@ -41,6 +41,11 @@ api *OPTIONS:
 # The tests of the README's command, in the build that `more-tests`, `kernels` and `interop` use too
 test *OPTIONS:
     cargo test --workspace --features virtual-machine --locked {{OPTIONS}}
+
+# Repeats the README's tests beside busy processes, to find a test that fails by chance
+[positional-arguments]
+repeat-tests *OPTIONS:
+    scripts/repeat-tests "$@"
 
 # What `cargo test --workspace` leaves out: the tests that need root or another tool
 more-tests:

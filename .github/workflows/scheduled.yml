@@ -33,7 +33,7 @@ jobs:
         with: {init-shell: none}
       - run: scripts/runner as-root .ci/scheduled
         # On the step, so that the logs are still uploaded
-        timeout-minutes: 240
+        timeout-minutes: 300
       - if: failure()
         uses: ./.github/actions/logs
         with: {name: scheduled}
