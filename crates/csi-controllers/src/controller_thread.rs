@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::api::client::{
-    ApiServer, FEW_CONCURRENT_REQUESTS, MANY_CONCURRENT_REQUESTS, RateLimiter,
+    ApiServer, Dialer, FEW_CONCURRENT_REQUESTS, MANY_CONCURRENT_REQUESTS, RateLimiter,
 };
 use crate::api::error::format_with_causes;
 use crate::config::resolved::{DeploymentMode, ResolvedConfig};
@@ -74,8 +74,8 @@ impl From<kube::Error> for StartError {
 pub struct Controllers {
     stop: watch::Sender<bool>,
     config: Arc<ResolvedConfig>,
-    /// The thread that runs the controllers, or `None` if no thread was started because there was
-    /// nothing to run.
+    /// The thread that runs the controllers, or `None` if there is nothing to run or the caller
+    /// runs them.
     thread: Option<JoinHandle<()>>,
 }
 
@@ -151,7 +151,7 @@ pub async fn start_with(
     if !has_controllers && config.identity_options.borrow().is_idle() {
         return Ok(Controllers { stop, config, thread: None });
     }
-    let server = match new_api_server(&config) {
+    let server = match new_api_server(&config, None) {
         Ok(server) => server,
         // The driver should not start with controllers that can never work.
         Err(error) if has_controllers => return Err(error),
@@ -215,16 +215,32 @@ pub async fn run_with(
     options: Options,
     settings: Settings,
 ) -> Result<Infallible, StartError> {
-    let config = resolve_and_validate_config(plugin, options, settings)?;
-    if config.controllers.is_empty() && config.identity_options.borrow().is_idle() {
-        return pending().await;
-    }
-    let server = new_api_server(&config)?;
-    server.check_credentials().await?;
-    let metrics = ControllerMetrics::new(&monitor.metrics());
-    let never_stop = watch::Sender::new(false);
-    run_until_stopped(&config, &server, &monitor, &metrics, plugin, never_stop.subscribe()).await?;
+    let (_, run) = prepare_without_thread(monitor, plugin.clone(), options, settings, None)?;
+    run.await?;
     pending().await
+}
+
+/// Returns a handle to the controllers, and the future that runs them until the handle stops them.
+pub(crate) fn prepare_without_thread(
+    monitor: Monitor,
+    plugin: csi_identity::Options,
+    options: Options,
+    settings: Settings,
+    dialer: Option<Dialer>,
+) -> Result<(Controllers, impl Future<Output = Result<(), StartError>>), StartError> {
+    let config = resolve_and_validate_config(&plugin, options, settings)?;
+    let stop = watch::Sender::new(false);
+    let controllers = Controllers { stop: stop.clone(), config: Arc::clone(&config), thread: None };
+    let run = async move {
+        if config.controllers.is_empty() && config.identity_options.borrow().is_idle() {
+            return Ok(());
+        }
+        let server = new_api_server(&config, dialer)?;
+        server.check_credentials().await?;
+        let metrics = ControllerMetrics::new(&monitor.metrics());
+        run_until_stopped(&config, &server, &monitor, &metrics, &plugin, stop.subscribe()).await
+    };
+    Ok((controllers, run))
 }
 
 fn new_monitor(metrics: Metrics, plugin: &csi_identity::Options) -> Monitor {
@@ -429,7 +445,10 @@ async fn run_supervisor(
 
 /// Prepares the connection settings for the configured API server, or for the pod's own cluster if
 /// none is configured.
-fn new_api_server(config: &ResolvedConfig) -> Result<Arc<ApiServer>, StartError> {
+fn new_api_server(
+    config: &ResolvedConfig,
+    dialer: Option<Dialer>,
+) -> Result<Arc<ApiServer>, StartError> {
     let config = match &config.api_server {
         Some(config) => config.clone(),
         None => kube::Config::incluster()?,
@@ -437,5 +456,5 @@ fn new_api_server(config: &ResolvedConfig) -> Result<Arc<ApiServer>, StartError>
     if config.accept_invalid_certs {
         tracing::warn!("insecure-skip-tls-verify is set: the API server is not verified");
     }
-    Ok(ApiServer::new(config).map_err(kube::Error::from)?)
+    Ok(ApiServer::new(config, dialer).map_err(kube::Error::from)?)
 }

@@ -211,7 +211,7 @@ mod tests {
     use crate::config::resolved::ResolvedConfig;
 
     #[derive(Parser)]
-    #[command(no_binary_name = true)]
+    #[command(no_binary_name = true, mut_args = |flag| flag.env(None))]
     struct DriverArgs<R: VolumeScope> {
         #[command(flatten)]
         csi: Args<R>,

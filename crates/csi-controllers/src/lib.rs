@@ -80,6 +80,8 @@ mod runtime;
 mod snapshotter;
 pub mod status;
 mod supervisor;
+#[doc(hidden)]
+pub mod test_support;
 mod volumes;
 
 pub use api::client::{ConnectError, connect};

@@ -5,10 +5,12 @@ use std::fs;
 use std::future::pending;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use csi_controllers::Controller;
+use csi_controllers::test_support::{self, Dialer};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http::{Request, Response, Version};
 use hyper::service::service_fn;
@@ -24,10 +26,13 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite, duplex};
+use tokio::net::TcpListener;
 use tokio::sync::Notify;
-use tokio::time::{self, Instant, sleep, timeout};
+use tokio::time::{self, Instant, timeout};
 use tokio_rustls::TlsAcceptor;
+
+use crate::{captured_log, hold_clock};
 
 /// The ALPN protocols of a server that supports only HTTP/1.1.
 const HTTP1: &[&str] = &["http/1.1"];
@@ -39,7 +44,7 @@ const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
 /// A request that the fake HTTPS API server has received.
 #[derive(Clone)]
 struct RecordedRequest {
-    /// The serial number of the TCP connection on which the request arrived.
+    /// The serial number of the connection on which the request arrived.
     connection: usize,
     version: Version,
     uri: String,
@@ -55,6 +60,8 @@ struct RecordedRequest {
 /// returns 401 for the bearer token `old`.
 struct TlsServer {
     url: String,
+    /// The function that connects to the server in memory, for tests in which time passes.
+    dialer: Dialer,
     /// The temporary directory for the kubeconfig and the credential files of the test.
     directory: TempDir,
     requests: Arc<Mutex<Vec<RecordedRequest>>>,
@@ -66,6 +73,7 @@ struct TlsServer {
 impl TlsServer {
     /// Starts a server that presents the named test certificate, and offers these ALPN protocols.
     async fn start(certificate_name: &str, protocols: &[&str]) -> Self {
+        captured_log::start();
         let key = PrivateKeyDer::from_pem_file(fixture_path("leaf.key")).unwrap();
         #[allow(deprecated, reason = "the client has no other provider")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -80,24 +88,40 @@ impl TlsServer {
         let tls = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let directory = tempfile::tempdir().unwrap();
-        let server = Self { url, directory, requests: Arc::default(), freeze: Arc::default() };
-        let requests = server.requests.clone();
-        let freeze = server.freeze.clone();
+        let directory = crate::temp_dir();
+        let requests = Arc::default();
+        let freeze = Arc::default();
+        let handler = ConnectionHandler {
+            tls,
+            connections: Arc::default(),
+            requests: Arc::clone(&requests),
+            freeze: Arc::clone(&freeze),
+        };
+        let tcp_handler = handler.clone();
         tokio::spawn(async move {
-            for connection in 0.. {
+            loop {
                 let tcp = listener.accept().await.unwrap().0;
                 tcp.set_nodelay(true).unwrap();
-                tokio::spawn(serve_connection(
-                    tcp,
-                    connection,
-                    tls.clone(),
-                    requests.clone(),
-                    freeze.clone(),
-                ));
+                tokio::spawn(serve_connection(tcp, tcp_handler.clone()));
             }
         });
-        server
+        let dialer = Arc::new(move || {
+            let (client, server) = duplex(1 << 16);
+            tokio::spawn(serve_connection(server, handler.clone()));
+            client
+        });
+        Self { url, dialer, directory, requests, freeze }
+    }
+
+    /// Returns a client configuration for this server that trusts the test CA.
+    fn config(&self) -> kube::Config {
+        let mut config = kube::Config::new(self.url.parse().unwrap());
+        config.root_cert = Some(vec![certificate("ca").to_vec()]);
+        config
+    }
+
+    fn client_in_memory(&self) -> Client {
+        test_support::connect(self.config(), Arc::clone(&self.dialer)).unwrap()
     }
 
     /// Writes a kubeconfig for this server with the given `cluster` and `user` entries, and creates
@@ -150,16 +174,25 @@ impl TlsServer {
     }
 }
 
+/// The state that all connections of a [`TlsServer`] share.
+#[derive(Clone)]
+struct ConnectionHandler {
+    tls: TlsAcceptor,
+    /// The number of connections so far.
+    connections: Arc<AtomicUsize>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
+    freeze: Arc<Notify>,
+}
+
 /// Serves one connection of the fake HTTPS API server, and records its requests in `requests`.
 /// After `freeze` is notified, the connection stays open but gets no more responses.
 async fn serve_connection(
-    tcp: TcpStream,
-    connection: usize,
-    tls: TlsAcceptor,
-    requests: Arc<Mutex<Vec<RecordedRequest>>>,
-    freeze: Arc<Notify>,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    handler: ConnectionHandler,
 ) {
-    let Ok(stream) = tls.accept(tcp).await else { return };
+    let ConnectionHandler { tls, connections, requests, freeze } = handler;
+    let connection = connections.fetch_add(1, Ordering::Relaxed);
+    let Ok(stream) = tls.accept(stream).await else { return };
     let (_, session) = stream.get_ref();
     let certificate = session.peer_certificates().map(|chain| chain[0].clone());
     let service = service_fn(|request: Request<_>| {
@@ -178,8 +211,9 @@ async fn serve_connection(
     let builder = auto::Builder::new(TokioExecutor::new());
     let mut served = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
-        _ = &mut served => {}
+        biased;
         () = freeze.notified() => pending().await,
+        _ = &mut served => {}
     }
 }
 
@@ -289,39 +323,25 @@ async fn start_watch(client: &Client) -> impl Future<Output = Option<String>> + 
 
 /// Moves tokio's clock forward without waiting.
 async fn advance_clock(seconds: u64) {
-    time::pause();
     time::advance(Duration::from_secs(seconds)).await;
-    time::resume();
 }
 
-/// Runs `work` with a simulated clock, and returns its result and the simulated time that it took.
-///
-/// The clock advances in steps of 50 ms, so that real sockets can keep up.
-async fn run_with_fast_clock<T>(work: impl Future<Output = T>) -> (T, Duration) {
-    time::pause();
+/// Runs `work`, and returns its result and the time that it took on the paused clock.
+async fn measure<T>(work: impl Future<Output = T>) -> (T, Duration) {
     let start = Instant::now();
-    let clock_steps = async {
-        while start.elapsed() < Duration::from_secs(600) {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let result = tokio::select! {
-        result = work => (result, start.elapsed()),
-        () = clock_steps => panic!("it never ends"),
-    };
-    time::resume();
-    result
+    let result = timeout(Duration::from_secs(600), work).await.unwrap();
+    (result, start.elapsed())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_watches_stay_open_on_one_http2_connection_and_fail_when_that_connection_stops_responding()
  {
     let server = TlsServer::start("server", HTTP2).await;
-    let client = server.client(json!({})).await;
+    let client = server.client_in_memory();
     let mut first = Box::pin(start_watch(&client).await);
     let connection = server.last_request().connection;
     // An idle watch stays open.
-    let (result, _) = run_with_fast_clock(timeout(Duration::from_secs(100), &mut first)).await;
+    let (result, _) = measure(timeout(Duration::from_secs(100), &mut first)).await;
     assert!(result.is_err());
     let second = start_watch(&client).await;
     assert_eq!(
@@ -331,8 +351,7 @@ async fn idle_watches_stay_open_on_one_http2_connection_and_fail_when_that_conne
     assert!(server.last_request().uri.contains("timeoutSeconds=290"));
 
     server.freeze.notify_waiters();
-    let ((first, second), elapsed) =
-        run_with_fast_clock(async { tokio::join!(first, second) }).await;
+    let ((first, second), elapsed) = measure(async { tokio::join!(first, second) }).await;
     assert!(
         first.is_some() && second.is_some() && elapsed < MAX_DETECTION_TIME,
         "{first:?} {elapsed:?}"
@@ -342,14 +361,13 @@ async fn idle_watches_stay_open_on_one_http2_connection_and_fail_when_that_conne
     assert_ne!(server.last_request().connection, connection);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_moves_to_a_new_connection_if_the_periodic_health_check_of_its_connection_returns_500()
  {
     let server = TlsServer::start("server", HTTP2).await;
     let mut cluster = crate::TestCluster::start().await;
-    let mut config = kube::Config::new(server.url.parse().unwrap());
-    config.root_cert = Some(vec![certificate("ca").to_vec()]);
-    cluster.options.api_server = Some(config);
+    cluster.options.api_server = Some(server.config());
+    cluster.dialer = Arc::clone(&server.dialer);
     cluster.options.controllers = vec![Controller::Resizer];
     cluster.options.cluster = Some(Default::default());
     cluster.run_controllers();
@@ -366,49 +384,50 @@ async fn a_watch_moves_to_a_new_connection_if_the_periodic_health_check_of_its_c
     assert_ne!(watch_connections[0], watch_connections[1]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_api_client_rejects_a_response_larger_than_64_mib() {
+    let _clock = hold_clock();
     let server = TlsServer::start("server", HTTP2).await;
     let request = Request::get("/secrets").body(Vec::new()).unwrap();
     let error = server.client(json!({})).await.request_text(request).await.unwrap_err();
     assert!(error.to_string().ends_with("larger than 64 MiB"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_http2_a_watch_gets_a_short_timeout_and_fails_if_it_stalls() {
     let server = TlsServer::start("server", HTTP1).await;
-    let client = server.client(json!({})).await;
+    let client = server.client_in_memory();
     // The client requests the first watch before it knows that the server lacks HTTP/2 pings. So
     // that watch ends without an error when it stays idle.
-    let (error, elapsed) = run_with_fast_clock(start_watch(&client).await).await;
+    let (error, elapsed) = measure(start_watch(&client).await).await;
     assert!(error.is_none() && elapsed < MAX_DETECTION_TIME, "{error:?} {elapsed:?}");
-    let (error, elapsed) = run_with_fast_clock(start_watch(&client).await).await;
+    let (error, elapsed) = measure(start_watch(&client).await).await;
     assert!(server.last_request().uri.ends_with("watch=true&timeoutSeconds=35"));
     assert!(
         error.unwrap().ends_with("the response stalled for 40s") && elapsed < MAX_DETECTION_TIME
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stalled_api_server_request_times_out_and_the_next_request_succeeds() {
     let server = TlsServer::start("server", HTTP2).await;
-    let client = server.client(json!({})).await;
+    let client = server.client_in_memory();
     request_version(&client).await.unwrap();
     let (list, elapsed) =
-        run_with_fast_clock(client.request_text(Request::get("/nodes").body(Vec::new()).unwrap()))
-            .await;
+        measure(client.request_text(Request::get("/nodes").body(Vec::new()).unwrap())).await;
     assert!(
         list.unwrap_err().to_string().ends_with("stalled for 30s") && elapsed < MAX_DETECTION_TIME
     );
     request_version(&client).await.unwrap();
     server.freeze.notify_waiters();
-    let (result, elapsed) = run_with_fast_clock(request_version(&client)).await;
+    let (result, elapsed) = measure(request_version(&client)).await;
     assert!(result.is_err() && elapsed < MAX_DETECTION_TIME);
     request_version(&client).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_api_server_certificate_must_be_trusted_unexpired_and_issued_for_the_server_name() {
+    let _clock = hold_clock();
     for (presented, trusted, server_name, expected_error) in [
         ("server", "ca", "", None),
         ("server", "server", "", None),
@@ -432,9 +451,10 @@ async fn the_api_server_certificate_must_be_trusted_unexpired_and_issued_for_the
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_kubeconfig_with_invalid_certificates_or_credentials_gives_an_error_that_names_the_problem()
  {
+    let _clock = hold_clock();
     let server = TlsServer::start("server", HTTP2).await;
     let chain = fixture_path("client.crt");
     let key = fixture_path("other.key");
@@ -462,8 +482,9 @@ async fn a_kubeconfig_with_invalid_certificates_or_credentials_gives_an_error_th
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn empty_and_unused_kubeconfig_fields_are_ignored() {
+    let _clock = hold_clock();
     let server = TlsServer::start("server", HTTP2).await;
     let cluster = json!({"certificate-authority": "", "insecure-skip-tls-verify": true});
     for mut user in [
@@ -477,8 +498,9 @@ async fn empty_and_unused_kubeconfig_fields_are_ignored() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_api_client_trims_its_token_file_and_reads_it_again_after_a_401_or_after_a_minute() {
+    let _clock = hold_clock();
     let server = TlsServer::start("server", HTTP2).await;
     server.write("token", "old\n");
     let client = server.client(json!({"tokenFile": "token"})).await;
@@ -495,9 +517,10 @@ async fn the_api_client_trims_its_token_file_and_reads_it_again_after_a_401_or_a
     assert_eq!(server.last_request().token, "Bearer after-a-minute");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_api_client_reloads_a_changed_certificate_file_after_a_minute_and_accepts_x509_version_1()
  {
+    let _clock = hold_clock();
     let server = TlsServer::start("server", HTTP2).await;
     let install_certificate =
         |name| server.write("user.crt", fs::read(fixture_path(&format!("{name}.crt"))).unwrap());
@@ -514,8 +537,9 @@ async fn the_api_client_reloads_a_changed_certificate_file_after_a_minute_and_ac
     assert_eq!(server.last_request().certificate, Some(certificate("version-1")));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_kubeconfig_exec_plugin_runs_again_only_after_a_401_or_when_its_token_has_expired() {
+    let _clock = hold_clock();
     let server = TlsServer::start("server", HTTP2).await;
     let client = server.client(server.exec_plugin_user(json!({"token": "old"}))).await;
     advance_clock(3600).await;

@@ -29,7 +29,7 @@ async fn a_volume_is_deleted_even_if_a_proxy_briefly_returns_a_false_404_for_its
     cluster.delete_pvc_and_wait("data").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn provisioning_and_deletion_work_if_the_api_server_refuses_watches_from_resource_version_0()
 {
     let cluster = TestCluster::start().await;
@@ -54,7 +54,7 @@ async fn a_periodic_resync_finds_and_provisions_a_pvc_that_a_stalled_watch_has_m
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn provisioning_continues_after_an_etcd_restore_rewinds_the_resource_version() {
     let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.run_controllers();
@@ -102,7 +102,7 @@ async fn a_leader_whose_pvc_watch_keeps_failing_releases_its_lease_and_fails_its
     agent.wait_for(HEALTH_PATH, " 200 ").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attached_volume_is_not_deleted_even_if_the_watch_has_missed_its_volume_attachment() {
     let cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let agent = cluster.run_with_agent().await;
@@ -132,6 +132,7 @@ async fn editing_a_volume_attachments_annotations_but_not_its_status_retries_a_f
     eventually("the attach fails", || !attachment(&cluster)["status"]["attachError"].is_null())
         .await;
     cluster.api.patch("volumeattachments", "a", &json!({"status": {"attached": false}}));
+    cluster.let_controllers_react_to("volumeattachments").await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
     let edit = json!({"metadata": {"annotations": {"example.com/retry": "now"}}});
@@ -139,7 +140,7 @@ async fn editing_a_volume_attachments_annotations_but_not_its_status_retries_a_f
     eventually("the volume is attached", || cluster.driver.is_attached("data")).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn editing_a_pvc_makes_the_provisioner_retry_a_failed_create_volume_at_once() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");

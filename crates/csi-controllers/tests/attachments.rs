@@ -4,15 +4,15 @@ use csi_identity::ControllerCapability::{PublishReadonly, PublishUnpublishVolume
 use serde_json::json;
 use tonic::Status;
 
+use crate::eventually;
 use crate::fake_driver::DRIVER_NAME;
 use crate::replaced_objects::{delete_attachment_and_wait, replace_pv, run_until_attached};
 use crate::shared_volumes::{attachment, start_with_attachment};
-use crate::{eventually, let_time_pass};
 
 const FINALIZER: &str = "external-attacher/disk-acme-io";
 const NODE_ID_ANNOTATION: &str = "csi.alpha.kubernetes.io/node-id";
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attach_is_read_only_if_the_pv_asks_and_the_driver_supports_that() {
     for (is_requested, is_supported, expected) in
         [(true, true, "true"), (true, false, "false"), (false, true, "false")]
@@ -28,7 +28,7 @@ async fn an_attach_is_read_only_if_the_pv_asks_and_the_driver_supports_that() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_feature_gate_turns_the_error_code_off() {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags(
@@ -41,7 +41,7 @@ async fn a_feature_gate_turns_the_error_code_off() {
     assert!(error()["errorCode"].is_null());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_node_id_is_recorded_even_if_the_finalizer_exists() {
     let cluster = start_with_attachment().await;
     cluster.api.patch("volumeattachments", "a", &json!({"metadata": {"finalizers": [FINALIZER]}}));
@@ -54,11 +54,11 @@ async fn a_late_watch_event_does_not_repeat_an_attach() {
     let cluster = start_with_attachment().await;
     cluster.api.stall_watches(Some("volumeattachments"));
     run_until_attached(&cluster).await;
-    let_time_pass().await;
+    cluster.let_controllers_react_to("volumeattachments").await;
     let unattached = cluster.api.history("volumeattachments").remove(1);
     let version = unattached["metadata"]["resourceVersion"].as_str().unwrap();
     cluster.api.send_stalled_changes_until(version.parse().unwrap());
-    let_time_pass().await;
+    cluster.let_controllers_react_to("volumeattachments").await;
     assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
 }
 
@@ -72,14 +72,14 @@ async fn an_attachment_that_another_finalizer_kept_is_a_leak_only_if_attached() 
         cluster.api.patch("volumeattachments", "a", &patch);
         cluster.api.delete("volumeattachments", "a");
         cluster.run_controllers();
-        let_time_pass().await;
+        cluster.let_controllers_react_to("volumeattachments").await;
         cluster.api.remove("volumeattachments", "a");
-        let_time_pass().await;
+        cluster.let_controllers_react_to("volumeattachments").await;
         assert_eq!(cluster.event_messages("PossibleLeak").len(), usize::from(is_attached));
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_detach_waits_for_a_missing_pv_if_no_annotation_names_the_disk() {
     let cluster = start_with_attachment().await;
     let patch = json!({"metadata": {"finalizers": [FINALIZER]}, "status": {"attached": true}});
@@ -100,7 +100,7 @@ async fn a_new_pv_with_the_name_of_a_deleted_pv_keeps_its_finalizer() {
     cluster.api.stall_watches(Some("persistentvolumes"));
     replace_pv(&cluster);
     delete_attachment_and_wait(&cluster, "a").await;
-    let_time_pass().await;
+    cluster.let_controllers_react_to("volumeattachments").await;
     assert_eq!(cluster.api.list("persistentvolumes")[0]["metadata"]["finalizers"][0], FINALIZER);
 }
 

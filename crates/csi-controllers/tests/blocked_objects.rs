@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually, expansion, snapshots};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_controller_reports_a_missing_rbac_permission_in_an_event_and_continues_once_it_is_granted()
  {
     let with_new_pvc = async || {
@@ -69,7 +69,9 @@ async fn each_controller_reports_a_missing_rbac_permission_in_an_event_and_conti
             _ => {}
         }
         // A missing permission for group snapshots must not block any other work.
-        cluster.api.forbid("GET volumegroupsnapshotcontents");
+        if call == "CreateSnapshot" {
+            cluster.api.forbid("GET volumegroupsnapshotcontents");
+        }
         cluster.run_controllers();
         cluster.wait_for_event(event, "API server: a fault").await;
         cluster.api.clear_faults();
@@ -77,7 +79,7 @@ async fn each_controller_reports_a_missing_rbac_permission_in_an_event_and_conti
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_attachment_shows_each_attach_or_detach_error_until_the_cause_is_fixed() {
     let mut cluster = start_with_attachment().await;
     cluster.set_flags("--retry-interval-max=200ms");

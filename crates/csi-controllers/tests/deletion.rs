@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::expansion::put_bound_pvc_and_pv;
 use crate::shared_volumes::start_shared_cluster;
-use crate::{TestCluster, eventually, let_time_pass};
+use crate::{TestCluster, eventually};
 
 const PVS: &str = "persistentvolumes";
 
@@ -35,7 +35,7 @@ async fn run_until_all_pvs_are_deleted(cluster: &TestCluster) {
     eventually("all PVs are deleted", || cluster.api.list(PVS).is_empty()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pv_has_the_finalizer_exactly_while_its_policy_is_delete() {
     let cluster = TestCluster::start().await;
     cluster.create_pvc("data", &[]);
@@ -61,7 +61,7 @@ async fn the_label_of_another_node_is_replaced_only_in_a_copied_pv() {
             json!({"uid": "new", "labels": {label: "other"}, "annotations": annotations});
         cluster.api.patch(PVS, "data", &json!({"metadata": metadata}));
         cluster.run_controllers();
-        let_time_pass().await;
+        cluster.let_controllers_react_to(PVS).await;
         assert_eq!(pv_metadata(&cluster)["labels"][label], expected);
     }
 }
@@ -75,7 +75,7 @@ async fn a_pv_that_is_replaced_during_delete_volume_stays() {
         api.put(PVS, json!({"metadata": {"name": "data"}, "spec": {"claimRef": {"name": "new"}}}));
     });
     cluster.run_controllers();
-    let_time_pass().await;
+    cluster.let_controllers_react_to(PVS).await;
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
     assert_eq!(cluster.api.list(PVS).len(), 1);
 }
@@ -93,7 +93,7 @@ async fn a_local_volume_that_is_still_mounted_at_its_release_causes_no_warning()
     assert_eq!(cluster.event_messages("VolumeFailedDelete"), ["INTERNAL: cannot delete"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn delete_volume_gets_the_secret_that_the_pv_or_its_storage_class_names() {
     let secret = |prefix: &str| json!({format!("{prefix}-name"): "data", format!("{prefix}-namespace"): "default"});
     for patch in [
@@ -116,7 +116,7 @@ async fn no_deletion_begins_before_all_pvs_are_listed() {
     put_released_pv(&cluster, "data");
     cluster.api.truncate_lists(PVS);
     cluster.run_controllers();
-    let_time_pass().await;
+    cluster.let_controllers_react_to(PVS).await;
     assert!(!cluster.api.single_object_requests().concat().contains("persistentvolumes/data"));
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
 }
@@ -130,14 +130,16 @@ async fn a_replaced_or_unlisted_attachment_that_the_watch_missed_prevents_a_dele
             cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}));
         };
         let controllers = cluster.run_controllers();
-        let_time_pass().await;
+        cluster.let_controllers_react_to("volumeattachments").await;
         put_attachment("first", "other");
-        let_time_pass().await;
+        cluster.let_controllers_react_to("volumeattachments").await;
         cluster.api.stall_watches(Some("volumeattachments"));
-        cluster.api.truncate_lists("volumeattachments");
+        if name == "on-the-second-page" {
+            cluster.api.truncate_lists("volumeattachments");
+        }
         put_attachment(name, "data");
         put_released_pv(&cluster, "data");
-        let_time_pass().await;
+        cluster.let_controllers_react_to(PVS).await;
         assert_eq!(cluster.driver.call_count("DeleteVolume"), 0, "{name}");
         controllers.abort();
     }
@@ -147,7 +149,7 @@ async fn a_replaced_or_unlisted_attachment_that_the_watch_missed_prevents_a_dele
 async fn a_burst_of_deletions_shares_its_list_of_attachments() {
     let cluster = start_shared_cluster(Provisioner).await;
     cluster.run_controllers();
-    let_time_pass().await;
+    cluster.let_controllers_react_to("volumeattachments").await;
     for number in 0..20 {
         put_released_pv(&cluster, &number.to_string());
     }

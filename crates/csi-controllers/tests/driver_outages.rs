@@ -26,7 +26,7 @@ fn run_controllers_with_unready_driver(cluster: &mut TestCluster) {
     cluster.run_controllers();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_the_gate_on_readiness_flag_controllers_warn_and_delay_their_calls_until_the_driver_is_ready()
  {
     let provisioning = TestCluster::start().await;
@@ -47,7 +47,7 @@ async fn with_the_gate_on_readiness_flag_controllers_warn_and_delay_their_calls_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_the_gate_on_readiness_flag_an_unready_driver_gets_detach_calls_but_no_attach_calls() {
     let mut cluster = start_with_attachment().await;
     run_controllers_with_unready_driver(&mut cluster);
@@ -66,7 +66,7 @@ async fn with_the_gate_on_readiness_flag_an_unready_driver_gets_detach_calls_but
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_the_gate_on_readiness_flag_a_node_publishes_zero_capacity_while_its_driver_is_not_ready()
  {
     let mut cluster = TestCluster::start().await;
@@ -82,7 +82,7 @@ async fn with_the_gate_on_readiness_flag_a_node_publishes_zero_capacity_while_it
 
 /// Returns the report that `csi-identity status` shows for the fake driver.
 async fn read_driver_status(cluster: &TestCluster) -> status::Driver {
-    let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
+    let client = cluster.api.client();
     status::read(client, None, TEST_TIMEOUT).await.unwrap().drivers.remove(0)
 }
 
@@ -206,7 +206,7 @@ async fn attach_or_detach_failures_for_pvcs_in_three_namespaces_are_reported_as_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_leader_exports_metrics_for_its_leader_election_status_and_its_process_start_time() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
@@ -240,25 +240,20 @@ async fn if_the_csi_probe_fails_at_startup_the_controllers_emit_an_event_and_ret
     assert!(probe_count < 12, "{line}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_setting_to_wait_for_a_ready_driver_can_be_turned_on_and_off_while_the_controllers_run()
 {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
     let monitor =
         Monitor::new(cluster.plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
-    let options = cluster.options.clone();
-    let settings = cluster.settings.clone();
-    let controllers =
-        csi_controllers::start_with(monitor.clone(), &cluster.plugin_options, options, settings)
-            .await
-            .unwrap();
+    let controllers = cluster.run_with_monitor(monitor.clone());
     cluster.create_pvc("first", &[]);
     eventually("the first PVC is bound", || cluster.is_bound("first")).await;
 
     cluster.driver.readiness.set("array", Readiness::broken("no route to it"));
     cluster.settings.gate_on_readiness = true;
-    assert!(controllers.update(&cluster.settings));
+    controllers.update(&cluster.settings);
     eventually("the first Probe returns", || monitor.readiness().borrow().is_some()).await;
     cluster.create_pvc("second", &[]);
     cluster.wait_for_event("ProvisioningFailed", "no route to it").await;

@@ -93,7 +93,7 @@ fn expand_on_node(cluster: &TestCluster, name: &str) {
     cluster.api.patch("persistentvolumeclaims", name, &json!({"status": status}));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn for_a_volume_that_only_the_kubelet_expands_the_resizer_recovers_from_a_crash_at_any_api_request()
  {
     let is_pending = |cluster: &TestCluster| {
@@ -118,7 +118,7 @@ async fn for_a_volume_that_only_the_kubelet_expands_the_resizer_recovers_from_a_
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_two_expansions_the_pre_resize_capacity_annotation_of_the_pv_has_the_size_after_the_first()
  {
     let cluster = start_resizer("2Gi").await;
@@ -137,7 +137,7 @@ async fn after_two_expansions_the_pre_resize_capacity_annotation_of_the_pv_has_t
 
 /// The fake driver has 100 GiB of free space. The two PVCs grow by 60 GiB and 50 GiB, so only one
 /// of them fits.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_space() {
     let cluster = start_resizer("61Gi").await;
     cluster.run_controllers();
@@ -169,7 +169,7 @@ async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expansion_that_exceeds_the_free_space_proceeds_after_the_user_lowers_the_requested_size()
  {
     let cluster = start_resizer("1Ti").await;
@@ -188,7 +188,7 @@ async fn an_expansion_that_exceeds_the_free_space_proceeds_after_the_user_lowers
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_resizer_resumes_an_expansion_after_a_crash_but_does_not_retry_after_an_out_of_range_error()
  {
     let controller_expansion = [ControllerCapability::ExpandVolume];
@@ -214,6 +214,7 @@ async fn the_resizer_resumes_an_expansion_after_a_crash_but_does_not_retry_after
         cluster.event_messages("VolumeResizeFailed") == ["OUT_OF_RANGE: too large"]
     })
     .await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
     assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 1);
     let smaller_request = json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}});
     cluster.api.patch("persistentvolumeclaims", "data", &smaller_request);
@@ -224,7 +225,7 @@ async fn the_resizer_resumes_an_expansion_after_a_crash_but_does_not_retry_after
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn if_the_pvc_size_is_lowered_while_controller_expand_volume_is_failing_the_retry_uses_the_new_size()
  {
     let cluster =
@@ -250,7 +251,7 @@ async fn if_the_pvc_size_is_lowered_while_controller_expand_volume_is_failing_th
     assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_the_handle_volume_inuse_error_flag_a_refused_expansion_waits_until_no_pod_uses_the_pvc()
  {
     for waits_for_pod in [true, false] {
@@ -271,7 +272,7 @@ async fn with_the_handle_volume_inuse_error_flag_a_refused_expansion_waits_until
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expansion_refused_while_a_pod_uses_the_pvc_is_retried_after_the_maximum_backoff_or_a_restart()
  {
     for restarts in [false, true] {
@@ -292,7 +293,7 @@ async fn an_expansion_refused_while_a_pod_uses_the_pvc_is_retried_after_the_maxi
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expansion_fails_if_the_driver_returns_too_small_a_size_and_succeeds_once_the_request_is_lowered()
  {
     let cluster =
@@ -310,7 +311,7 @@ async fn an_expansion_fails_if_the_driver_returns_too_small_a_size_and_succeeds_
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_size_in_the_wrong_unit_does_not_shrink_the_pv() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
@@ -320,7 +321,7 @@ async fn a_size_in_the_wrong_unit_does_not_shrink_the_pv() {
     assert_eq!(pv_size(&cluster, "data"), "1Gi");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_size_zero_from_the_driver_counts_as_the_requested_size() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "5Gi").await;
@@ -329,7 +330,7 @@ async fn the_size_zero_from_the_driver_counts_as_the_requested_size() {
     eventually("the PV has the new size", || pv_size(&cluster, "data") == "5Gi").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_resize_error_goes_away_once_the_pvc_has_its_requested_size() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "1Ti").await;
@@ -343,7 +344,7 @@ async fn a_resize_error_goes_away_once_the_pvc_has_its_requested_size() {
     assert_eq!(resize_status_and_pv_size(&cluster, "data"), (Value::Null, json!("1Ti")));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_modify_error_goes_away_when_the_user_takes_the_change_back() {
     let cluster =
         start_resizer_with_capabilities(&[ControllerCapability::ModifyVolume], "1Gi").await;
@@ -362,7 +363,7 @@ async fn a_modify_error_goes_away_when_the_user_takes_the_change_back() {
         .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_pvc_field_allocated_resources_keeps_the_requested_size_if_the_driver_rounds_the_size_up()
  {
     let cluster =
@@ -377,7 +378,7 @@ async fn the_pvc_field_allocated_resources_keeps_the_requested_size_if_the_drive
     assert_eq!(pvc["status"]["allocatedResources"]["storage"], "1500Mi");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn controller_modify_volume_gets_the_pvs_controller_modify_secret_or_else_its_controller_expand_secret()
  {
     let annotations = json!({
@@ -428,7 +429,7 @@ async fn expand_on_old_node(cluster: &TestCluster, size: &str) {
     cluster.api.patch("persistentvolumeclaims", "data", &json!({"status": status}));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_is_expanded_again_after_an_old_kubelet_has_left_its_resize_status() {
     let cluster = start_resizer("2Gi").await;
     cluster.run_controllers();
@@ -441,7 +442,7 @@ async fn a_pvc_is_expanded_again_after_an_old_kubelet_has_left_its_resize_status
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_expansion_recovery_the_resizer_removes_the_recovery_fields_and_writes_none() {
     let mut cluster = start_resizer("1Gi").await;
     cluster.set_flags("--feature-gates=RecoverVolumeExpansionFailure=false");

@@ -17,19 +17,31 @@ use axum::extract::{Query, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::middleware::map_request_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::serve::ListenerExt;
+use csi_controllers::test_support::{self, Dialer};
 use futures_util::{StreamExt, stream};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
+use tokio::io::duplex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// A handle to an API server that listens on a local port of its own. The server stops when the
-/// test's runtime ends.
+use crate::captured_log;
+use crate::fault_ledger::FaultLedger;
+
+/// The number of requests that counts as an endless loop, during which a paused clock would never
+/// reach the test's timeout.
+const MAX_REQUESTS: usize = 20_000;
+
+/// A handle to an API server that runs in the test's runtime. Dropping the original handle fails
+/// the test if an injected fault has never fired.
 #[derive(Clone)]
 pub(crate) struct FakeApiServer {
     state: Arc<Mutex<ApiServerState>>,
     /// The channel that wakes the fake API server's open watches after a stored object has changed.
     changed: watch::Sender<()>,
+    ledger: FaultLedger,
 }
 
 /// The state of the fake API server: its stored objects, the errors that a test has told it to
@@ -45,6 +57,8 @@ struct ApiServerState {
     /// A counter that a test increments to end all open watches of the fake API server. A watch
     /// ends when the counter differs from its value at the start of the watch.
     watch_epoch: u64,
+    /// The resource version up to which a watch has sent all changes, by resource.
+    sent_versions: HashMap<String, usize>,
     faults: Vec<InjectedFault>,
     /// The resource, such as `persistentvolumes`, whose watches a test has stalled, if any. These
     /// watches stay open, but send no changes after the resource version `stalled_at_version`.
@@ -143,19 +157,51 @@ struct RequestPath<'a> {
 }
 
 impl FakeApiServer {
-    /// Starts a server on a free local port, and returns the server and its URL.
-    pub(crate) async fn start() -> (Self, String) {
-        let server = Self { state: Arc::default(), changed: watch::Sender::default() };
+    pub(crate) fn new() -> Self {
+        captured_log::start();
+        Self {
+            state: Arc::default(),
+            changed: watch::Sender::default(),
+            ledger: FaultLedger::default(),
+        }
+    }
+
+    /// Returns the client configuration for connections in memory, whose address is never used.
+    pub(crate) fn config() -> kube::Config {
+        kube::Config::new("http://localhost:0".parse().unwrap())
+    }
+
+    /// Returns a function that connects to this server in memory.
+    pub(crate) fn dialer(&self) -> Dialer {
+        let service = TowerToHyperService::new(self.router());
+        Arc::new(move || {
+            let (client, server) = duplex(1 << 16);
+            tokio::spawn(
+                http1::Builder::new().serve_connection(TokioIo::new(server), service.clone()),
+            );
+            client
+        })
+    }
+
+    /// Returns a client that connects to this server in memory.
+    pub(crate) fn client(&self) -> kube::Client {
+        test_support::connect(Self::config(), self.dialer()).unwrap()
+    }
+
+    /// Also serves a free local port, and returns its URL. A paused clock does not wait for TCP.
+    pub(crate) async fn listen(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = format!("http://{}", listener.local_addr().unwrap());
-        let router = Router::new()
-            .fallback(handle_request)
-            .layer(map_request_with_state(server.clone(), hang_if_requested))
-            .with_state(server.clone());
-        // Nagle's algorithm would delay small responses by real time, which a paused clock ignores.
-        let listener = listener.tap_io(|stream| _ = stream.set_nodelay(true));
-        tokio::spawn(async { axum::serve(listener, router).await });
-        (server, address)
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, self.router()).into_future());
+        url
+    }
+
+    /// Returns whether a watch of a resource has sent all changes that the test does not hold back.
+    pub(crate) fn has_sent_changes(&self, plural: &str) -> bool {
+        let state = self.lock();
+        let is_stalled = state.stalled_resource == Some(plural);
+        let latest = if is_stalled { state.stalled_at_version } else { state.log.len() };
+        state.sent_versions.get(plural).is_some_and(|sent| *sent >= latest)
     }
 
     /// Returns a channel that is marked as changed after each write to an object.
@@ -164,6 +210,7 @@ impl FakeApiServer {
     }
 
     pub(crate) fn inject_fault(&self, fault: InjectedFault) {
+        self.ledger.expect(&fault.name());
         self.lock().faults.push(fault);
     }
 
@@ -181,12 +228,16 @@ impl FakeApiServer {
     /// Makes the server return 404 for a resource such as `csinodes`, an API group, or one version
     /// of an API group.
     pub(crate) fn remove_api(&self, name: &'static str) {
+        self.ledger.expect(&format!("missing {name}"));
         self.lock().missing_apis.push(name);
     }
 
     /// Pauses all watches of one resource, so that they stay open but send no changes. `None`
     /// resumes the paused watches.
     pub(crate) fn stall_watches(&self, plural: Option<&'static str>) {
+        if plural.is_some() {
+            self.ledger.expect("stalled watch");
+        }
         self.lock().stalled_resource = plural;
         self.changed.send_replace(());
     }
@@ -201,28 +252,33 @@ impl FakeApiServer {
     /// Makes all further requests of one kind, such as `POST persistentvolumes`, hang without a
     /// response.
     pub(crate) fn hang_request(&self, request: &'static str) {
+        self.ledger.expect("hanging request");
         self.lock().hanging_request = Some(request);
     }
 
     /// Simulates a mutating webhook that changes an annotation of each object that a client
     /// patches.
     pub(crate) fn annotate_each_patch(&self) {
+        self.ledger.expect("mutating webhook");
         self.lock().annotates_each_patch = true;
     }
 
     /// Makes watches from resource version 0 fail, as an API server with an old etcd does.
     pub(crate) fn use_old_etcd(&self) {
+        self.ledger.expect("old etcd");
         self.lock().has_old_etcd = true;
     }
 
     /// Makes the server treat a request for a streamed list as an ordinary watch.
     pub(crate) fn ignore_streamed_lists(&self) {
+        self.ledger.expect("no streamed lists");
         self.lock().ignores_streamed_lists = true;
     }
 
     /// Makes each list of one resource stop after its first object. A page announces the remaining
     /// objects, and a streamed list lacks its final bookmark.
     pub(crate) fn truncate_lists(&self, plural: &'static str) {
+        self.ledger.expect("truncated list");
         self.lock().truncated_resource = Some(plural);
     }
 
@@ -363,6 +419,22 @@ impl FakeApiServer {
         object
     }
 
+    fn router(&self) -> Router {
+        Router::new()
+            .fallback(handle_request)
+            .layer(map_request_with_state(self.clone(), hang_if_requested))
+            .with_state(self.clone())
+    }
+
+    /// Returns whether the test has removed an API, and counts that as a use of the fault.
+    fn hides_api(&self, name: &str) -> bool {
+        let is_missing = self.lock().missing_apis.contains(&name);
+        if is_missing {
+            self.ledger.record(&format!("missing {name}"));
+        }
+        is_missing
+    }
+
     fn lock(&self) -> MutexGuard<'_, ApiServerState> {
         self.state.lock().unwrap()
     }
@@ -391,6 +463,7 @@ impl FakeApiServer {
             initial_events.push(json!({"type": "BOOKMARK", "object": bookmark}));
         }
         if self.lock().truncated_resource == Some(&plural) {
+            self.ledger.record("truncated list");
             initial_events.truncate(1);
         }
         let initial_lines = stream::iter(initial_events).map(|event| Ok(format!("{event}\n")));
@@ -407,7 +480,10 @@ impl FakeApiServer {
                             let line = Ok::<_, Infallible>(format!("{event}\n"));
                             return Some((line, (server, changed, version)));
                         }
-                        WatchStep::Wait => changed.changed().await.ok()?,
+                        WatchStep::Wait => {
+                            server.lock().sent_versions.insert(plural.clone(), version);
+                            changed.changed().await.ok()?;
+                        }
                         WatchStep::End => return None,
                     }
                 }
@@ -433,6 +509,9 @@ impl FakeApiServer {
             return WatchStep::End;
         }
         if state.stalled_resource == Some(plural) && *version >= state.stalled_at_version {
+            if state.log[*version..].iter().any(|write| write.plural == plural) {
+                self.ledger.record("stalled watch");
+            }
             return WatchStep::Wait;
         }
         if *version < state.oldest_version {
@@ -450,13 +529,21 @@ impl FakeApiServer {
     }
 }
 
+impl InjectedFault {
+    fn name(&self) -> String {
+        let Self { request, status, applies_request, .. } = self;
+        format!("{status} {} {request}", if *applies_request { "after" } else { "for" })
+    }
+}
+
 impl ApiServerState {
     /// Returns the error that the test has injected for a request, such as
     /// `POST persistentvolumes`, if there is one. Each call uses up one of the error's repetitions.
-    fn take_injected_fault(&mut self, request: &str) -> Option<RequestFault> {
+    fn take_injected_fault(&mut self, request: &str, ledger: &FaultLedger) -> Option<RequestFault> {
         let fault =
             self.faults.iter_mut().find(|fault| fault.request == request && fault.times > 0)?;
         fault.times -= 1;
+        ledger.record(&fault.name());
         Some(RequestFault { status: fault.status, applies_request: fault.applies_request })
     }
 
@@ -472,20 +559,6 @@ impl ApiServerState {
             return None;
         }
         Some(RequestFault { status: 500, applies_request: crash_point.applies_last_request })
-    }
-
-    /// Returns a 404 response if the test has removed the requested API group, version or resource.
-    fn missing_api_response(&self, path: &RequestPath<'_>) -> Option<Response> {
-        if self.missing_apis.contains(&path.group)
-            || self.missing_apis.contains(&path.group_version.as_str())
-        {
-            return Some((StatusCode::NOT_FOUND, "404 page not found\n").into_response());
-        }
-        if self.missing_apis.contains(&path.plural) {
-            let message = "the server could not find the requested resource";
-            return Some(error_response(404, "NotFound", message));
-        }
-        None
     }
 }
 
@@ -517,6 +590,7 @@ async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request
     let last_segment = request.uri().path().rsplit('/').next().unwrap();
     let name = format!("{} {last_segment}", request.method());
     if server.lock().hanging_request == Some(&name) {
+        server.ledger.record("hanging request");
         server.lock().requests.push(name);
         std::future::pending::<()>().await;
     }
@@ -526,16 +600,15 @@ async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request
 /// Returns the discovery response that lists the storage API groups and their versions, except the
 /// APIs that the test has removed.
 fn api_groups_response(server: &FakeApiServer) -> Response {
-    let missing_apis = server.lock().missing_apis.clone();
     let mut groups = Vec::new();
     for group in ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"] {
-        if missing_apis.contains(&group) {
+        if server.hides_api(group) {
             continue;
         }
         let mut versions = Vec::new();
         for version in ["v1", "v1beta2", "v1beta1"] {
             let group_version = format!("{group}/{version}");
-            if !missing_apis.contains(&group_version.as_str()) {
+            if !server.hides_api(&group_version) {
                 versions.push(json!({"groupVersion": group_version, "version": version}));
             }
         }
@@ -548,19 +621,27 @@ fn api_groups_response(server: &FakeApiServer) -> Response {
 /// such as `csistoragecapacities`. Resources that the test has removed are left out. The response
 /// is the same for every API version.
 fn api_resources_response(server: &FakeApiServer) -> Response {
-    let missing_apis = server.lock().missing_apis.clone();
     let plurals = [
         "csistoragecapacities",
         "volumeattributesclasses",
         "volumegroupsnapshotcontents",
         "volumesnapshotcontents",
     ];
-    let resources = plurals.iter().filter(|plural| !missing_apis.contains(plural)).map(|plural| {
+    let resources = plurals.iter().filter(|plural| !server.hides_api(plural)).map(|plural| {
         json!({"name": plural, "singularName": "", "kind": "", "namespaced": false, "verbs": []})
     });
     json!({"groupVersion": "", "resources": Value::from_iter(resources)})
         .to_string()
         .into_response()
+}
+
+/// Returns a 404 response if the test has removed the requested API group, version or resource.
+fn missing_api_response(server: &FakeApiServer, path: &RequestPath<'_>) -> Option<Response> {
+    if server.hides_api(path.group) || server.hides_api(&path.group_version) {
+        return Some((StatusCode::NOT_FOUND, "404 page not found\n").into_response());
+    }
+    let message = "the server could not find the requested resource";
+    server.hides_api(path.plural).then(|| error_response(404, "NotFound", message))
 }
 
 /// Serves one request to the fake API server, and applies the faults that the test has injected.
@@ -591,19 +672,20 @@ async fn handle_request(
     let request = format!("{verb} {plural}");
 
     let mut state = server.lock();
-    let mut fault = state.take_injected_fault(&request);
+    let mut fault = state.take_injected_fault(&request, &server.ledger);
+    assert!(state.requests.len() < MAX_REQUESTS, "endless requests, such as {request}");
     state.requests.push(request);
     if path.name.is_some() || method != Method::GET {
         state.single_object_requests.push(format!("{method} {}", uri.path()));
     }
     state.last_headers = headers.clone();
-    if let Some(response) = state.missing_api_response(&path) {
+    drop(state);
+    if let Some(response) = missing_api_response(&server, &path) {
         return response;
     }
     if !is_watch && plural != "events" {
-        fault = state.count_toward_crash().or(fault);
+        fault = server.lock().count_toward_crash().or(fault);
     }
-    drop(state);
     if let Some(RequestFault { status, applies_request: false }) = fault {
         return error_response(status, "", "a fault that the test has asked for");
     }
@@ -612,10 +694,14 @@ async fn handle_request(
         let from_version = query.get("resourceVersion").and_then(|text| text.parse().ok());
         let from_version = from_version.unwrap_or(0);
         if from_version == 0 && server.lock().has_old_etcd {
+            server.ledger.record("old etcd");
             return error_response(500, "InternalError", "RequestWatchProgress is disabled");
         }
-        let is_list =
-            query.contains_key("sendInitialEvents") && !server.lock().ignores_streamed_lists;
+        let mut is_list = query.contains_key("sendInitialEvents");
+        if is_list && server.lock().ignores_streamed_lists {
+            server.ledger.record("no streamed lists");
+            is_list = false;
+        }
         return server.watch(plural, &selector, from_version, is_list);
     }
 
@@ -668,6 +754,7 @@ fn list_objects(server: &FakeApiServer, plural: &str, selector: &str) -> Value {
     let mut metadata = json!({"resourceVersion": version});
     if server.lock().truncated_resource == Some(plural) && items.len() > 1 {
         metadata["remainingItemCount"] = json!(items.split_off(1).len());
+        server.ledger.record("truncated list");
         metadata["continue"] = json!("more");
     }
     json!({"metadata": metadata, "items": items})
@@ -706,6 +793,7 @@ fn meets_preconditions(stored: &Value, change: &Value) -> bool {
 fn patched(server: &FakeApiServer, mut object: Value, patch: &Value) -> Value {
     apply_merge_patch(&mut object, patch);
     if server.lock().annotates_each_patch {
+        server.ledger.record("mutating webhook");
         object["metadata"]["annotations"]["stamp"] = object["metadata"]["resourceVersion"].clone();
     }
     object

@@ -3,10 +3,12 @@
 //! Tests can make the driver's calls fail or hang, and can inspect the calls that the driver has
 //! received.
 
+mod request_checks;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use csi_identity::proto::csi::v1::controller_server::Controller;
 use csi_identity::proto::csi::v1::group_controller_server::GroupController;
@@ -15,7 +17,11 @@ use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::*;
 use csi_identity::{ControllerCapability, NodeCapability, Plugin, ReadinessHandle};
 use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
 use tonic::{Request, Response, Status};
+
+use self::request_checks::CheckedController;
+use crate::fault_ledger::FaultLedger;
 
 pub(crate) const DRIVER_NAME: &str = "disk.acme.io";
 /// A special driver name. A fake driver that is started with this name does not declare the
@@ -25,7 +31,8 @@ pub(crate) const DRIVER_WITHOUT_LIST_SNAPSHOTS: &str = "simple.acme.io";
 pub(crate) const DRIVER_WITHOUT_PROVISIONING: &str = "static.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
-/// A handle to a running CSI driver that keeps its volumes and snapshots in memory.
+/// A handle to a running CSI driver that keeps its volumes and snapshots in memory. Dropping the
+/// original handle fails the test if an injected fault has never fired.
 #[derive(Clone)]
 pub(crate) struct FakeDriver {
     state: Arc<Mutex<FakeDriverState>>,
@@ -33,6 +40,7 @@ pub(crate) struct FakeDriver {
     /// Whether the fake driver processes the calls that create, attach or expand a volume, or
     /// create a group snapshot. A test sets the value to false to make these calls hang.
     are_calls_allowed: watch::Sender<bool>,
+    ledger: FaultLedger,
 }
 
 /// The state of the fake driver: its volumes and snapshots, the errors that a test has told it to
@@ -93,6 +101,7 @@ impl FakeDriver {
             state: Arc::default(),
             readiness: plugin.readiness(),
             are_calls_allowed: watch::Sender::new(true),
+            ledger: FaultLedger::default(),
         };
         let mut capabilities = vec![
             ControllerCapability::CreateDeleteVolume,
@@ -109,8 +118,8 @@ impl FakeDriver {
         } else {
             plugin = plugin.group_controller(driver.clone());
         }
-        let plugin = plugin.controller_with(capabilities, driver.clone());
-        let plugin = plugin.node_with([NodeCapability::ExpandVolume], driver.clone());
+        let plugin = plugin.controller(CheckedController::new(driver.clone(), capabilities));
+        let plugin = plugin.node(driver.clone());
         let plugin = plugin.node_id("node-1").unwrap().topology(TOPOLOGY_KEY, "node-1").unwrap();
         let endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
         let options = csi_identity::Options { endpoint, ..Default::default() };
@@ -126,7 +135,10 @@ impl FakeDriver {
     /// DeleteSnapshot take `cannot delete`, ControllerUnpublishVolume takes `cannot detach`, and
     /// GetCapacity takes `cannot measure`.
     pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
-        self.lock().errors.extend(errors);
+        for error in errors {
+            self.ledger.expect(&fault_name(&error));
+            self.lock().errors.push_back(error);
+        }
     }
 
     /// Makes the fake driver's calls succeed again, by discarding the errors that the test has
@@ -138,6 +150,7 @@ impl FakeDriver {
     /// Makes the calls that create, attach or expand a volume, or create any snapshot, hang
     /// until [`Self::unblock_calls`] is called.
     pub(crate) fn block_calls(&self) {
+        self.ledger.expect("blocked call");
         self.are_calls_allowed.send_replace(false);
     }
 
@@ -181,20 +194,24 @@ impl FakeDriver {
     /// Makes ControllerExpandVolume succeed with a size of at most `bytes`, even for a larger
     /// request.
     pub(crate) fn limit_volume_size(&self, bytes: i64) {
+        self.ledger.expect("size limit");
         self.lock().size_limit = Some(bytes);
     }
 
     /// Makes CreateVolume change its volume with `edit` before it returns the volume.
     pub(crate) fn edit_created_volumes(&self, edit: fn(&mut Volume)) {
+        self.ledger.expect("edited volume");
         self.lock().volume_edit = Some(edit);
     }
 
     pub(crate) fn during_next_delete_volume(&self, action: impl FnOnce() + Send + 'static) {
+        self.ledger.expect("action during DeleteVolume");
         self.lock().deletion_hook = Some(Box::new(action));
     }
 
     /// Makes the next ListVolumes call start a list that never reaches its last page.
     pub(crate) fn list_endlessly(&self) {
+        self.ledger.expect("endless list");
         self.lock().has_endless_list = true;
     }
 
@@ -244,11 +261,25 @@ impl FakeDriver {
         let timeout = request.metadata().get("grpc-timeout").unwrap().to_str().unwrap();
         self.lock().last_request_values.insert("grpc-timeout", timeout.to_owned());
         self.lock().calls.push(method);
-        self.are_calls_allowed.subscribe().wait_for(|is_allowed| *is_allowed).await.unwrap();
-        if let Some(error) = self.lock().errors.pop_front() {
-            return Err(error);
-        }
+        self.wait_while_blocked().await;
+        self.take_error(None)?;
         Ok(request.into_inner())
+    }
+
+    async fn wait_while_blocked(&self) {
+        if !*self.are_calls_allowed.borrow() {
+            self.ledger.record("blocked call");
+        }
+        self.are_calls_allowed.subscribe().wait_for(|is_allowed| *is_allowed).await.unwrap();
+    }
+
+    /// Fails with the next queued error, if there is one. With a `message`, an error that has
+    /// another message stays in the queue.
+    fn take_error(&self, message: Option<&str>) -> Result<(), Status> {
+        let matches = |error: &mut Status| message.is_none_or(|message| error.message() == message);
+        let Some(error) = self.lock().errors.pop_front_if(matches) else { return Ok(()) };
+        self.ledger.record(&fault_name(&error));
+        Err(error)
     }
 
     fn lock(&self) -> MutexGuard<'_, FakeDriverState> {
@@ -276,6 +307,7 @@ impl Controller for FakeDriver {
             ..Volume::default()
         };
         if let Some(edit) = state.volume_edit {
+            self.ledger.record("edited volume");
             edit(&mut volume);
         }
         Ok(Response::new(CreateVolumeResponse { volume: Some(volume) }))
@@ -285,12 +317,11 @@ impl Controller for FakeDriver {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
+        self.lock().calls.push("DeleteVolume");
+        self.take_error(Some("cannot delete"))?;
         let mut state = self.lock();
-        state.calls.push("DeleteVolume");
-        if let Some(error) = state.errors.pop_front_if(|error| error.message() == "cannot delete") {
-            return Err(error);
-        }
         if let Some(hook) = state.deletion_hook.take() {
+            self.ledger.record("action during DeleteVolume");
             hook();
         }
         state.volumes.remove(&request.get_ref().volume_id);
@@ -315,11 +346,9 @@ impl Controller for FakeDriver {
         &self,
         request: Request<ControllerUnpublishVolumeRequest>,
     ) -> Result<Response<ControllerUnpublishVolumeResponse>, Status> {
+        self.lock().calls.push("ControllerUnpublishVolume");
+        self.take_error(Some("cannot detach"))?;
         let mut state = self.lock();
-        state.calls.push("ControllerUnpublishVolume");
-        if let Some(error) = state.errors.pop_front_if(|error| error.message() == "cannot detach") {
-            return Err(error);
-        }
         let ControllerUnpublishVolumeRequest { volume_id, node_id, secrets, .. } =
             request.into_inner();
         state.attached.retain(|volume, node| *volume != volume_id || *node != node_id);
@@ -332,6 +361,11 @@ impl Controller for FakeDriver {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
+        if !request.get_ref().starting_token.is_empty() {
+            self.ledger.record("endless list");
+            // A paused clock would stand still if the pages took no time.
+            sleep(Duration::from_millis(50)).await;
+        }
         let mut state = self.lock();
         state.calls.push("ListVolumes");
         state.last_request_values.insert("max_entries", request.get_ref().max_entries.to_string());
@@ -344,7 +378,7 @@ impl Controller for FakeDriver {
         let entries = entries.collect();
         let has_more = std::mem::take(&mut state.has_endless_list)
             || !request.get_ref().starting_token.is_empty();
-        let next_token = if has_more { format!("{:?}", SystemTime::now()) } else { String::new() };
+        let next_token = if has_more { state.calls.len().to_string() } else { String::new() };
         Ok(Response::new(ListVolumesResponse { entries, next_token }))
     }
 
@@ -352,11 +386,9 @@ impl Controller for FakeDriver {
         &self,
         request: Request<ControllerModifyVolumeRequest>,
     ) -> Result<Response<ControllerModifyVolumeResponse>, Status> {
+        self.lock().calls.push("ControllerModifyVolume");
+        self.take_error(None)?;
         let mut state = self.lock();
-        state.calls.push("ControllerModifyVolume");
-        if let Some(error) = state.errors.pop_front() {
-            return Err(error);
-        }
         let request = request.into_inner();
         state.last_mutable_parameters = request.mutable_parameters;
         state.last_secrets = request.secrets;
@@ -372,15 +404,10 @@ impl Controller for FakeDriver {
         let name = request.into_inner().name;
         self.add_snapshot(&name);
         self.lock().calls.push("CreateSnapshot");
-        self.are_calls_allowed.subscribe().wait_for(|is_allowed| *is_allowed).await.unwrap();
-        let mut state = self.lock();
-        match state.errors.pop_front() {
-            Some(error) => Err(error),
-            None => {
-                let snapshot = state.snapshots.get(&name).cloned();
-                Ok(Response::new(CreateSnapshotResponse { snapshot }))
-            }
-        }
+        self.wait_while_blocked().await;
+        self.take_error(None)?;
+        let snapshot = self.lock().snapshots.get(&name).cloned();
+        Ok(Response::new(CreateSnapshotResponse { snapshot }))
     }
 
     async fn delete_snapshot(
@@ -388,11 +415,9 @@ impl Controller for FakeDriver {
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
         let id = request.into_inner().snapshot_id;
+        self.lock().calls.push("DeleteSnapshot");
+        self.take_error(Some("cannot delete"))?;
         let mut state = self.lock();
-        state.calls.push("DeleteSnapshot");
-        if let Some(error) = state.errors.pop_front_if(|error| error.message() == "cannot delete") {
-            return Err(error);
-        }
         state.snapshots.retain(|_, snapshot| snapshot.snapshot_id != id);
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
@@ -420,8 +445,13 @@ impl Controller for FakeDriver {
             return Err(Status::out_of_range("too large"));
         }
         // The driver rounds the size up to whole GiB.
-        let capacity_bytes = ((required_bytes + (1 << 30) - 1) >> 30) << 30;
-        let capacity_bytes = capacity_bytes.min(self.lock().size_limit.unwrap_or(i64::MAX));
+        let mut capacity_bytes = ((required_bytes + (1 << 30) - 1) >> 30) << 30;
+        if let Some(limit) = self.lock().size_limit
+            && limit < capacity_bytes
+        {
+            self.ledger.record("size limit");
+            capacity_bytes = limit;
+        }
         let node_expansion_required = false;
         let response = ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required };
         Ok(Response::new(response))
@@ -434,11 +464,7 @@ impl Controller for FakeDriver {
         request: Request<GetCapacityRequest>,
     ) -> Result<Response<GetCapacityResponse>, Status> {
         self.lock().calls.push("GetCapacity");
-        if let Some(error) =
-            self.lock().errors.pop_front_if(|error| error.message() == "cannot measure")
-        {
-            return Err(error);
-        }
+        self.take_error(Some("cannot measure"))?;
         if let Some(reason) = request.get_ref().parameters.get("refusal") {
             let mut response = Response::new(GetCapacityResponse::default());
             let reason = tonic::metadata::MetadataValue::from_bytes(reason.as_bytes());
@@ -452,8 +478,19 @@ impl Controller for FakeDriver {
     }
 }
 
-/// The Node service implements no calls, because the tests have no kubelet that would call it.
-impl Node for FakeDriver {}
+/// The Node service only describes itself, because the tests have no kubelet.
+#[tonic::async_trait]
+impl Node for FakeDriver {
+    async fn node_get_capabilities(
+        &self,
+        _: Request<NodeGetCapabilitiesRequest>,
+    ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
+        use node_service_capability::{Rpc, Type};
+        let rpc = Rpc { r#type: NodeCapability::ExpandVolume.into() };
+        let capabilities = vec![NodeServiceCapability { r#type: Some(Type::Rpc(rpc)) }];
+        Ok(Response::new(NodeGetCapabilitiesResponse { capabilities }))
+    }
+}
 
 #[tonic::async_trait]
 impl GroupController for FakeDriver {
@@ -462,10 +499,7 @@ impl GroupController for FakeDriver {
         _: Request<GroupControllerGetCapabilitiesRequest>,
     ) -> Result<Response<GroupControllerGetCapabilitiesResponse>, Status> {
         use group_controller_service_capability::{Rpc, Type, rpc};
-        let error = self.lock().errors.pop_front_if(|error| error.message() == "not logged in yet");
-        if error.is_some() {
-            return Err(Status::internal("not logged in yet"));
-        }
+        self.take_error(Some("not logged in yet"))?;
         let rpc = Rpc { r#type: rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() };
         let capabilities = vec![GroupControllerServiceCapability { r#type: Some(Type::Rpc(rpc)) }];
         Ok(Response::new(GroupControllerGetCapabilitiesResponse { capabilities }))
@@ -512,4 +546,8 @@ impl GroupController for FakeDriver {
         state.last_secrets = request.secrets;
         Ok(Response::new(DeleteVolumeGroupSnapshotResponse {}))
     }
+}
+
+fn fault_name(error: &Status) -> String {
+    format!("{:?}: {}", error.code(), error.message())
 }

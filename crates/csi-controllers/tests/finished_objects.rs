@@ -116,7 +116,7 @@ async fn the_resizer_finds_its_work_whichever_watch_is_late() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_start_needs_a_list_request_only_if_the_server_cannot_stream_the_list() {
     type Configure = fn(&FakeApiServer);
     let servers: [(Configure, usize); 3] =

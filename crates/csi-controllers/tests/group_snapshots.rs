@@ -56,7 +56,7 @@ fn delete_group_snapshot(cluster: &TestCluster) {
     cluster.api.delete(CONTENTS, "monday");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_snapshot_becomes_ready_even_if_the_snapshotter_crashes_at_any_api_request() {
     crash_at_each_request(
         async || start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await,
@@ -71,7 +71,7 @@ async fn a_group_snapshot_becomes_ready_even_if_the_snapshotter_crashes_at_any_a
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_a_group_snapshot_whose_creation_timed_out_leaks_no_snapshots() {
     let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await;
     cluster.driver.fail_next_calls([Status::deadline_exceeded("slow")]);
@@ -86,7 +86,7 @@ async fn deleting_a_group_snapshot_whose_creation_timed_out_leaks_no_snapshots()
     assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_a_pre_provisioned_group_snapshot_waits_until_its_deletion_secret_exists() {
     let handles = json!({"volumeGroupSnapshotHandle": "old", "volumeSnapshotHandles": ["id of a"]});
     let cluster = start_with_group_snapshot(json!({"groupSnapshotHandles": handles})).await;
@@ -116,7 +116,7 @@ async fn deleting_a_pre_provisioned_group_snapshot_waits_until_its_deletion_secr
     assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_snapshot_is_created_even_if_querying_the_drivers_capabilities_fails_at_first() {
     let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     cluster.driver.fail_next_calls([Status::internal("not logged in yet")]);
@@ -160,7 +160,7 @@ async fn if_the_driver_lacks_list_snapshots_a_snapshot_in_a_group_becomes_ready_
     eventually("the member is ready", || member_ready_to_use() == Some(true)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_has_a_restore_size_only_if_the_driver_knows_the_size() {
     let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await;
     cluster.driver.edit_snapshot("b", |snapshot| snapshot.size_bytes = 0);
@@ -171,7 +171,7 @@ async fn a_member_has_a_restore_size_only_if_the_driver_knows_the_size() {
     assert!(members[1]["restoreSize"].is_null());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_that_has_lost_a_member_does_not_become_ready() {
     let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
     let status = json!({
@@ -185,7 +185,7 @@ async fn a_group_that_has_lost_a_member_does_not_become_ready() {
     assert_eq!(content_status(&cluster)["readyToUse"], false);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_driver_without_group_snapshots_causes_a_clear_error() {
     let name = fake_driver::DRIVER_WITHOUT_PROVISIONING;
     let mut cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;

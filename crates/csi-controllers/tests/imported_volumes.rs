@@ -42,7 +42,7 @@ pub(crate) fn import_volume(cluster: &TestCluster, pvc_name: &str, reclaim_polic
     cluster.api.put("persistentvolumes", json!({"metadata": {"name": "by-hand"}, "spec": spec}));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn manually_binding_a_pvc_after_create_volume_timed_out_stops_retries_and_warns_of_a_volume_leak()
  {
     for is_deleted in [false, true] {
@@ -62,7 +62,7 @@ async fn manually_binding_a_pvc_after_create_volume_timed_out_stops_retries_and_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_that_gets_a_handwritten_pv_during_create_volume_is_not_deleted() {
     for stalled_resource in [None, Some("persistentvolumeclaims")] {
         for cluster in start_local_and_shared_clusters().await {
@@ -82,7 +82,7 @@ async fn a_volume_that_gets_a_handwritten_pv_during_create_volume_is_not_deleted
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_that_two_pvs_refer_to_is_deleted_only_when_both_pvs_are_released() {
     for cluster in start_local_and_shared_clusters().await {
         cluster.run_controllers();
@@ -98,7 +98,7 @@ async fn a_volume_that_two_pvs_refer_to_is_deleted_only_when_both_pvs_are_releas
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leak_warning_is_emitted_if_a_pvc_whose_volume_has_no_pv_is_deleted_while_the_provisioner_is_down()
  {
     let [local, mut shared] = start_local_and_shared_clusters().await;
@@ -122,7 +122,7 @@ async fn a_leak_warning_is_emitted_if_a_pvc_whose_volume_has_no_pv_is_deleted_wh
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_a_pvc_keeps_its_local_volume_if_a_second_pv_usable_on_that_node_refers_to_the_volume()
  {
     let affinity_to = |key, node| {
@@ -165,7 +165,7 @@ async fn deleting_a_pvc_keeps_its_local_volume_if_a_second_pv_usable_on_that_nod
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_with_two_released_pvs_is_not_deleted_while_one_of_them_has_a_volume_attachment() {
     let [_, cluster] = start_local_and_shared_clusters().await;
     let spec = json!({"attacher": DRIVER_NAME, "source": {"persistentVolumeName": "by-hand"}});
@@ -180,7 +180,7 @@ async fn a_volume_with_two_released_pvs_is_not_deleted_while_one_of_them_has_a_v
     eventually("the volume is deleted", || cluster.driver.volume_ids().is_empty()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_leak_warning_is_emitted_if_create_volume_for_a_deleted_pvc_times_out_and_then_fails()
  {
     let cluster = TestCluster::start().await;

@@ -5,7 +5,7 @@ use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
 use serde_json::json;
 
 use crate::replaced_objects::{delete_attachment_and_wait, force_delete};
-use crate::{TestCluster, eventually, let_time_pass, shared_volumes};
+use crate::{TestCluster, eventually, shared_volumes};
 
 /// Runs the provisioner, attacher and resizer for a fake driver with the name `driver`, and creates
 /// the PVC `data` whose StorageClass names `plugin` as its provisioner.
@@ -42,7 +42,7 @@ async fn request_attach_and_expansion(cluster: &TestCluster, driver: &str) {
     cluster.api.patch("persistentvolumeclaims", "data", &patch);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_gce_disk_is_reported_as_leaked_if_its_pvc_is_bound_to_a_disk_of_that_name_in_another_zone()
  {
     let driver = "pd.csi.storage.gke.io";
@@ -60,7 +60,7 @@ async fn a_new_gce_disk_is_reported_as_leaked_if_its_pvc_is_bound_to_a_disk_of_t
     cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_in_tree_ebs_volume_is_created_attached_expanded_and_deleted_through_csi() {
     let cluster = start_with_in_tree_pvc("ebs.csi.aws.com", "kubernetes.io/aws-ebs").await;
     request_attach_and_expansion(&cluster, "ebs.csi.aws.com").await;
@@ -74,7 +74,7 @@ async fn an_in_tree_ebs_volume_is_created_attached_expanded_and_deleted_through_
     assert!(!cluster.driver.is_attached(&id));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn if_an_ebs_pv_is_recreated_for_a_new_disk_its_old_volume_attachment_never_touches_the_new_disk()
  {
     let driver = "ebs.csi.aws.com";
@@ -109,7 +109,7 @@ async fn if_an_ebs_pv_is_recreated_for_a_new_disk_its_old_volume_attachment_neve
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn volumes_of_an_unsupported_in_tree_plugin_get_a_warning_event_and_no_driver_call() {
     let driver = "cinder.csi.openstack.org";
     let plugin = "kubernetes.io/cinder";
@@ -146,7 +146,7 @@ async fn a_pvc_of_an_in_tree_plugin_is_provisioned_only_after_its_migration() {
         cluster.api.patch("persistentvolumeclaims", "data", &patch);
     };
     annotate("volume.kubernetes.io/storage-provisioner", "kubernetes.io/aws-ebs");
-    let_time_pass().await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
     assert_eq!(cluster.driver.call_count("CreateVolume"), 0);
     annotate("pv.kubernetes.io/migrated-to", "ebs.csi.aws.com");
     eventually("the PVC is bound", || cluster.is_bound("data")).await;

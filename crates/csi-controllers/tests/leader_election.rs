@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use csi_controllers::{Controller, Controllers};
+use csi_controllers::Controller;
 use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -12,12 +12,13 @@ use tonic::Status;
 
 use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::FakeDriver;
+use crate::running_controllers::RunningControllers;
 use crate::{TEST_TIMEOUT, TestCluster, eventually, shared_volumes};
 
-/// The flag that makes the replicas renew the Lease, or try to acquire it, every 50 ms.
-const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=50ms";
+/// The flag that makes the replicas renew the Lease, or try to acquire it, every 200 ms.
+const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=200ms";
 /// The flags that make a leader whose driver is not ready hand over its Lease within seconds.
-const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=20ms \
+const READINESS_GATE_FLAGS: &str = "--gate-on-readiness --probe-interval=100ms \
     --leader-election-lease-duration=5s --leader-election-renew-deadline=4s";
 
 /// Returns two replicas of the controllers with leader election, each with a fake driver of its
@@ -33,18 +34,15 @@ async fn start_two_replicas(flags: &str) -> [TestCluster; 2] {
     first.options.pod_name = Some("controller-0".to_owned());
     // The two replicas also have the same host name.
     second.options = first.options.clone();
+    second.dialer = first.api.dialer();
     second.settings = first.settings.clone();
     [first, second]
 }
 
 /// Starts the controllers of `replica`, and waits until the leader election Lease exists. `cluster`
 /// provides the fake API server that all replicas share.
-async fn run_replica(replica: &TestCluster, cluster: &TestCluster) -> Controllers {
-    let TestCluster { plugin_options, options, settings, .. } = replica;
-    let monitor = Monitor::new(plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
-    let started =
-        csi_controllers::start_with(monitor, plugin_options, options.clone(), settings.clone());
-    let controllers = started.await.unwrap();
+async fn run_replica(replica: &TestCluster, cluster: &TestCluster) -> RunningControllers {
+    let controllers = replica.run_controllers();
     eventually("the Lease exists", || !lease(cluster).is_null()).await;
     controllers
 }
@@ -83,7 +81,7 @@ async fn provision(cluster: &TestCluster, pvc_name: &str) {
     eventually("the PVC is bound", || cluster.is_bound(pvc_name)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_the_leader_provisions_volumes_and_another_replica_takes_over_when_the_leader_stops() {
     let [first, second] = start_two_replicas(
         "--leader-election-lease-duration=137s --leader-election-labels=app:disk",
@@ -95,7 +93,11 @@ async fn only_the_leader_provisions_volumes_and_another_replica_takes_over_when_
         .await;
     provision(&first, "a").await;
     let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
-    assert_eq!(lease(&first)["spec"]["holderIdentity"], host_name.trim().replace(['.', '_'], "-"));
+    let mut holder = host_name.trim().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    if holder.ends_with('-') {
+        holder.push('X');
+    }
+    assert_eq!(lease(&first)["spec"]["holderIdentity"], holder);
     assert_eq!(lease(&first)["spec"]["leaseDurationSeconds"], 137);
     assert_eq!(lease(&first)["metadata"]["labels"], json!({"app": "disk"}));
 
@@ -106,7 +108,7 @@ async fn only_the_leader_provisions_volumes_and_another_replica_takes_over_when_
     assert_eq!(lease(&first)["spec"]["holderIdentity"], "");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_shuts_down_keeps_renewing_its_lease_until_its_create_volume_call_finishes() {
     let [first, second] = start_two_replicas(FAST_RETRY_FLAG).await;
     let leader = run_replica(&first, &first).await;
@@ -152,7 +154,7 @@ async fn the_leader_keeps_its_lease_if_its_driver_restarts_but_not_if_the_driver
     provision(&first, "later").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replica_with_a_ready_driver_takes_the_lease_from_a_leader_whose_driver_is_not_ready() {
     let [first, second] =
         start_two_replicas(&format!("{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS}")).await;
@@ -169,7 +171,7 @@ async fn a_replica_with_a_ready_driver_takes_the_lease_from_a_leader_whose_drive
     tokio::join!(leader.stop(), standby.stop());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leak_warning_is_emitted_if_create_volume_times_out_then_the_leader_changes_and_the_pvc_is_deleted()
  {
     let [first, second] = start_two_replicas(&format!(
@@ -192,7 +194,7 @@ async fn a_leak_warning_is_emitted_if_create_volume_times_out_then_the_leader_ch
     leader.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_volume_of_a_pvc_deleted_after_create_volume_timed_out_is_deleted_despite_a_leader_change()
  {
     let [first, second] = start_two_replicas(&format!(
@@ -214,7 +216,7 @@ async fn the_volume_of_a_pvc_deleted_after_create_volume_timed_out_is_deleted_de
     tokio::join!(leader.stop(), standby.stop());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_former_leader_retries_a_timed_out_create_volume_for_a_deleted_pvc_even_if_it_cannot_read_pvcs()
  {
     let [first, second] = start_two_replicas(&format!(
@@ -244,7 +246,7 @@ async fn a_former_leader_retries_a_timed_out_create_volume_for_a_deleted_pvc_eve
     tokio::join!(leader.stop(), standby.stop());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_former_leader_does_not_remove_the_finalizer_from_the_source_of_its_unfinished_clone() {
     let [mut first, second] = start_two_replicas(&format!(
         "{FAST_RETRY_FLAG} {READINESS_GATE_FLAGS} --retry-interval-start=5m"
@@ -272,4 +274,21 @@ async fn a_former_leader_does_not_remove_the_finalizer_from_the_source_of_its_un
     let finalizers = first.pvc("source")["metadata"]["finalizers"].to_string();
     assert!(finalizers.contains("cloning-protection"), "{finalizers}");
     tokio::join!(leader.stop(), standby.stop());
+}
+
+#[tokio::test]
+async fn controllers_in_their_own_thread_have_released_their_lease_when_stop_returns() {
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--leader-election-lease-duration=5m --leader-election-renew-deadline=4m");
+    let mut options = cluster.options.clone();
+    options.cluster.as_mut().unwrap().leader_election = true;
+    options.api_server = Some(kube::Config::new(cluster.api.listen().await.parse().unwrap()));
+    let TestCluster { plugin_options, settings, .. } = &cluster;
+    let monitor = Monitor::new(plugin_options.endpoint.clone(), TEST_TIMEOUT, Metrics::default());
+    let started = csi_controllers::start_with(monitor, plugin_options, options, settings.clone());
+    let controllers = started.await.unwrap();
+    assert!(controllers.update(settings));
+    provision(&cluster, "data").await;
+    controllers.stop().await;
+    assert_eq!(lease(&cluster)["spec"]["holderIdentity"], "");
 }

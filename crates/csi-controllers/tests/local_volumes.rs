@@ -50,7 +50,7 @@ async fn start_with_refused_clone(source_node: &str, is_central: bool, code: Cod
     cluster
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn if_a_clone_fails_the_error_code_decides_whether_its_pvc_moves_to_the_node_of_the_source_volume()
  {
     let moved = "SourceNodeSelected";
@@ -70,7 +70,7 @@ async fn if_a_clone_fails_the_error_code_decides_whether_its_pvc_moves_to_the_no
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_the_node_deployment_flag_a_clone_pvc_is_rescheduled_if_its_node_lacks_free_space() {
     for source_node in ["node-1", "removed"] {
         let mut cluster =
@@ -82,7 +82,7 @@ async fn with_the_node_deployment_flag_a_clone_pvc_is_rescheduled_if_its_node_la
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_clone_pvc_moves_to_the_cordoned_node_of_its_source_volume_only_after_an_uncordon()
 {
     let mut cluster = start_with_refused_clone("node-2", false, Code::InvalidArgument).await;
@@ -95,7 +95,7 @@ async fn a_failed_clone_pvc_moves_to_the_cordoned_node_of_its_source_volume_only
     cluster.wait_for_event("SourceNodeSelected", "on node node-2").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_clone_pvc_does_not_move_to_its_sources_node_if_that_is_unready_cordoned_or_not_allowed()
  {
     let only_node_1 =
@@ -139,7 +139,7 @@ async fn the_selected_node_annotation_of_a_pending_pvc_is_removed_if_that_node_n
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_provisioner_that_crashed_in_create_volume_deletes_the_volume_if_another_node_provisioned_the_pvc()
  {
     for (has_same_id, is_imported) in [(false, false), (true, false), (false, true)] {
@@ -164,7 +164,7 @@ async fn a_provisioner_that_crashed_in_create_volume_deletes_the_volume_if_anoth
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_without_space_for_a_pvc_emits_no_warning_if_another_node_already_warns_about_that_pvc()
  {
     let cluster = start_with_two_nodes().await;
@@ -182,11 +182,12 @@ async fn a_node_without_space_for_a_pvc_emits_no_warning_if_another_node_already
         .await;
     cluster.create_pvc("data", &[]);
     cluster.wait_for_event("ProvisioningSucceeded", "volume").await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
     assert_eq!(cluster.event_messages("ProvisioningFailed"), [""; 0]);
     assert_eq!(cluster.api.request_count("PUT persistentvolumeclaims"), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_provisioner_on_a_node_rereads_its_csi_storage_capacity_only_after_someone_else_edits_it()
  {
     let mut cluster = start_with_two_nodes().await;

@@ -1,11 +1,18 @@
-//! Tests the controllers between a fake driver on a real socket and a fake API server over HTTP.
+//! Tests the controllers between a fake driver and a fake API server.
 //!
 //! This file has the shared fixture `TestCluster`. A test prepares objects and faults, starts the
 //! controllers, and then waits with `eventually` until the expected state appears.
 //!
-//! A test that needs a timer of the controllers, or shows that nothing happens, runs with
-//! `start_paused = true`. Tokio's clock then advances only while all tasks wait, so the load of the
-//! machine does not matter. This needs the controllers to run on the test's thread.
+//! The tests run with `start_paused = true`, so the clock advances only when no task can continue.
+//! After each sleep, the controllers have therefore done all that they can do, on any machine. That
+//! holds only for work that Tokio can see:
+//!
+//! - The controllers and both fakes run on the test's thread.
+//! - The connections to the API server are in memory.
+//! - The driver has a Unix socket, whose data is readable as soon as `write` returns.
+//!
+//! A test with TCP or a child process calls `hold_clock`. A test with a thread uses the real clock,
+//! and only waits for events.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 #![allow(clippy::disallowed_types, reason = "users of `connect` have the Api of kube")]
@@ -14,11 +21,13 @@ mod api_connection;
 mod api_server_outages;
 mod attachments;
 mod blocked_objects;
+mod captured_log;
 mod deletion;
 mod driver_outages;
 mod expansion;
 mod fake_api_server;
 mod fake_driver;
+mod fault_ledger;
 mod finished_objects;
 mod group_snapshots;
 mod imported_volumes;
@@ -30,6 +39,7 @@ mod node_status;
 mod provisioning;
 mod replaced_objects;
 mod retries;
+mod running_controllers;
 mod settings;
 mod shared_volumes;
 mod snapshots;
@@ -39,31 +49,38 @@ mod tenant_isolation;
 mod unfinished_volumes;
 mod webhooks;
 
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
+use csi_controllers::test_support::Dialer;
 use csi_controllers::{ClusterOptions, Controller, Options, Settings};
 use csi_identity::{Agent, AgentOptions, ControllerCapability, Endpoint, Metrics, Monitor};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tokio::task::AbortHandle;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::fake_api_server::{CrashPoint, FakeApiServer};
 use crate::fake_driver::FakeDriver;
+use crate::running_controllers::{ControllerTasks, RunningControllers};
 
 const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 /// The longest time that a test waits for a condition or for a call.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of bytes that the path of a test's socket can add to `TMPDIR`.
+const SOCKET_PATH_LEN: usize = 60;
 
 /// A fake API server, a fake driver on `node-1`, and the configuration of the controllers that
 /// connect them. The cluster has the StorageClass `disk`.
 struct TestCluster {
+    tasks: ControllerTasks,
     api: FakeApiServer,
+    /// The function through which the controllers reach their API server.
+    dialer: Dialer,
     driver: FakeDriver,
     /// The options that tell the controllers where the driver's socket is.
     plugin_options: csi_identity::Options,
@@ -86,8 +103,8 @@ impl TestCluster {
     /// Starts a test cluster whose driver has these controller capabilities in addition to its
     /// default capabilities.
     async fn start_with_capabilities(capabilities: &[ControllerCapability]) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let (api, address) = FakeApiServer::start().await;
+        let directory = temp_dir();
+        let api = FakeApiServer::new();
         let socket = directory.path().join("csi.sock");
         let (driver, stop_driver) = FakeDriver::start(&socket, capabilities);
         let endpoint = Endpoint::from_path(&socket).unwrap();
@@ -95,11 +112,13 @@ impl TestCluster {
         let controllers = vec![Controller::Provisioner];
         let options = Options {
             controllers,
-            api_server: Some(kube::Config::new(address.parse().unwrap())),
+            api_server: Some(FakeApiServer::config()),
             state_dir: Some(directory.path().to_owned()),
             ..Options::default()
         };
         let cluster = Self {
+            tasks: ControllerTasks::default(),
+            dialer: api.dialer(),
             api,
             driver,
             plugin_options,
@@ -142,8 +161,8 @@ impl TestCluster {
         self.settings = Settings::from_arg_matches(&matches).unwrap();
     }
 
-    /// Starts the controllers in a task. Aborting the returned handle simulates a crash.
-    fn run_controllers(&self) -> AbortHandle {
+    /// Starts the controllers in a task.
+    fn run_controllers(&self) -> RunningControllers {
         self.run_with_monitor(Monitor::new(
             self.plugin_options.endpoint.clone(),
             TEST_TIMEOUT,
@@ -165,16 +184,19 @@ impl TestCluster {
 
     /// Starts the controllers in a task, and lets them use `monitor` to check whether the driver is
     /// ready.
-    fn run_with_monitor(&self, monitor: Monitor) -> AbortHandle {
+    fn run_with_monitor(&self, monitor: Monitor) -> RunningControllers {
         let plugin_options = self.plugin_options.clone();
         let options = self.options.clone();
         let settings = self.settings.clone();
-        let run = async move {
-            let result =
-                csi_controllers::run_with(monitor, &plugin_options, options, settings).await;
-            panic!("{result:?}");
-        };
-        tokio::spawn(run).abort_handle()
+        self.tasks.spawn(monitor, plugin_options, options, settings, &self.dialer)
+    }
+
+    /// Waits until the controllers have received all changes of a resource, and then gives them four
+    /// seconds of the paused clock. A test can then assert that they have not acted.
+    async fn let_controllers_react_to(&self, plural: &str) {
+        eventually(&format!("a watch sends all {plural}"), || self.api.has_sent_changes(plural))
+            .await;
+        sleep(Duration::from_secs(4)).await;
     }
 
     /// Creates a PVC of 1 GiB for which the scheduler has selected `node-1`. `spec_overrides` sets
@@ -268,18 +290,25 @@ struct AgentHttpEndpoint(SocketAddr);
 impl AgentHttpEndpoint {
     /// Sends a GET request, and returns the whole HTTP response, including the status line.
     async fn get(&self, path: &str) -> String {
-        let mut connection = TcpStream::connect(self.0).await.unwrap();
-        let mut response = String::new();
-        connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-        connection.read_to_string(&mut response).await.unwrap();
-        response
+        let address = self.0;
+        let request = format!("GET {path} HTTP/1.0\r\n\r\n");
+        // A paused clock waits for a blocking task, but not for TCP.
+        let response = spawn_blocking(move || {
+            let mut connection = TcpStream::connect(address).unwrap();
+            connection.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+            connection.write_all(request.as_bytes()).unwrap();
+            let mut response = String::new();
+            connection.read_to_string(&mut response).unwrap();
+            response
+        });
+        response.await.unwrap()
     }
 
     /// Requests `path` repeatedly until the response contains `text`.
     async fn wait_for(&self, path: &str, text: &str) {
         let check = async {
             while !self.get(path).await.contains(text) {
-                sleep(Duration::from_millis(50)).await;
+                sleep(Duration::from_millis(500)).await;
             }
         };
         timeout(TEST_TIMEOUT, check)
@@ -289,19 +318,14 @@ impl AgentHttpEndpoint {
 }
 
 /// Binds and releases PVs in an endless loop, as the kube-controller-manager does.
-///
-/// The loop also keeps the steps of a paused clock short. Otherwise the clock would jump to the
-/// next timeout while a response is still in a socket.
 async fn bind_pvcs(api: FakeApiServer) {
     let mut changes = api.subscribe_to_changes();
-    changes.mark_changed();
     loop {
-        if changes.has_changed().unwrap() {
-            changes.mark_unchanged();
-            for pv in api.list("persistentvolumes") {
-                bind_or_release_pv(&api, &pv);
-            }
+        for pv in api.list("persistentvolumes") {
+            bind_or_release_pv(&api, &pv);
         }
+        changes.changed().await.unwrap();
+        // As in a real cluster, the controllers see a new PV before it is bound.
         sleep(Duration::from_millis(5)).await;
     }
 }
@@ -310,7 +334,8 @@ async fn bind_pvcs(api: FakeApiServer) {
 /// or is bound to another PV.
 fn bind_or_release_pv(api: &FakeApiServer, pv: &Value) {
     let claim_ref = &pv["spec"]["claimRef"];
-    let pvc = api.get("persistentvolumeclaims", claim_ref["name"].as_str().unwrap());
+    let Some(pvc_name) = claim_ref["name"].as_str() else { return };
+    let pvc = api.get("persistentvolumeclaims", pvc_name);
     let pvc = pvc.filter(|pvc| {
         let bound_to = &pvc["spec"]["volumeName"];
         let can_bind = bound_to.is_null() || *bound_to == pv["metadata"]["name"];
@@ -369,10 +394,17 @@ async fn crash_at_each_request(
     }
 }
 
-/// Gives the controllers time to act, before a test asserts that they have not acted. Use it only
-/// with a paused clock.
-async fn let_time_pass() {
-    sleep(Duration::from_secs(4)).await;
+/// Creates a temporary directory that can contain sockets.
+fn temp_dir() -> TempDir {
+    tempfile::tempdir_in(grpc_socket::temp_dir(SOCKET_PATH_LEN)).unwrap()
+}
+
+/// Keeps the paused clock from advancing by itself, until the result is dropped or
+/// [`TEST_TIMEOUT`] has really passed. Tokio does that while a blocking task runs.
+fn hold_clock() -> mpsc::Sender<()> {
+    let (hold, released) = mpsc::channel();
+    spawn_blocking(move || released.recv_timeout(TEST_TIMEOUT));
+    hold
 }
 
 /// Polls until `condition` is true. Panics with `description` if that takes longer than

@@ -1,29 +1,19 @@
 //! Tests that a missing API or CRD causes a message that names the API, and stops no other work.
 
-use std::fs::read_to_string;
-
 use csi_controllers::{ClusterOptions, Controller};
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::Api;
 use serde_json::json;
-use tempfile::NamedTempFile;
-use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::fake_api_server::FakeApiServer;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{TEST_TIMEOUT, eventually};
+use crate::{TEST_TIMEOUT, captured_log, eventually};
 
 const MISSING_CSI_NODES_MESSAGE: &str = "the API server does not serve csinodes in \
     storage.k8s.io/v1; this API needs Kubernetes 1.17 or later";
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_provisioning() {
-    let log = NamedTempFile::new().unwrap();
-    // With only one subscriber, tracing would let another test's thread disable this test's logs.
-    let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-    // A thread-local subscriber is enough, because the controllers run in the test's thread.
-    let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).set_default();
-    let count_in_log = |text: &str| read_to_string(&log).unwrap().matches(text).count();
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.controllers.push(Controller::Snapshotter);
     cluster.options.cluster = Some(ClusterOptions { enable_capacity: true, ..Default::default() });
@@ -43,8 +33,8 @@ async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_prov
     let snapshot_message = "install the CRD volumesnapshotcontents.snapshot.storage.k8s.io";
     let counts =
         [capacity_message, "cannot watch csistoragecapacities", snapshot_message, "was deleted"]
-            .map(count_in_log);
-    assert_eq!(counts, [1, 1, 1, 0], "{}", read_to_string(&log).unwrap());
+            .map(captured_log::count);
+    assert_eq!(counts, [1, 1, 1, 0]);
 
     cluster.api.clear_faults();
     eventually("the capacities are published", || {
@@ -53,7 +43,7 @@ async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_prov
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn status_command_warns_if_the_cluster_has_only_the_unsupported_v1beta1_group_snapshot_api() {
     let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
@@ -63,13 +53,13 @@ async fn status_command_warns_if_the_cluster_has_only_the_unsupported_v1beta1_gr
         "group snapshots do not work: the cluster has only groupsnapshot.storage.k8s.io/v1beta1";
     cluster.wait_for_event("ControllerHealth", warning).await;
 
-    let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
+    let client = cluster.api.client();
     let report = csi_controllers::status::read(client, None, TEST_TIMEOUT).await.unwrap();
     let [unsupported] = &report.drivers[0].unsupported[..] else { panic!("{report:#?}") };
     assert!(unsupported.starts_with(warning), "{unsupported}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_that_needs_an_api_which_the_cluster_does_not_serve_gets_an_event_that_names_the_api()
 {
     let snapshot =
@@ -99,7 +89,7 @@ async fn a_pvc_that_needs_an_api_which_the_cluster_does_not_serve_gets_an_event_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_fails_while_the_csinodes_api_is_missing_and_is_provisioned_once_the_api_is_served() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-max=50ms");
@@ -111,7 +101,7 @@ async fn a_pvc_fails_while_the_csinodes_api_is_missing_and_is_provisioned_once_t
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn if_the_csinodes_api_is_missing_a_volume_attachment_gets_an_error_that_names_the_api() {
     let cluster = start_with_attachment().await;
     cluster.api.remove_api("csinodes");
@@ -120,14 +110,14 @@ async fn if_the_csinodes_api_is_missing_a_volume_attachment_gets_an_error_that_n
     eventually(MISSING_CSI_NODES_MESSAGE, || message().contains(MISSING_CSI_NODES_MESSAGE)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn status_command_lists_a_missing_kubernetes_api_as_unchecked_and_still_reads_the_other_apis()
 {
-    let (api, address) = FakeApiServer::start().await;
+    let api = FakeApiServer::new();
     api.put("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": "disk.acme.io"}));
     api.remove_api("csinodes");
     api.remove_api("snapshot.storage.k8s.io");
-    let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();
+    let client = api.client();
     let report = csi_controllers::status::read(client.clone(), None, TEST_TIMEOUT).await.unwrap();
     assert_eq!(report.unchecked, [MISSING_CSI_NODES_MESSAGE]);
     assert_eq!((&*report.drivers[0].name, report.drivers[0].registered), ("disk.acme.io", None));
@@ -138,11 +128,11 @@ async fn status_command_lists_a_missing_kubernetes_api_as_unchecked_and_still_re
     assert!(error.to_string().contains("a proxy or gateway"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reading_an_optional_object_returns_none_if_the_api_server_does_not_serve_its_resource_type()
  {
-    let (api, address) = FakeApiServer::start().await;
+    let api = FakeApiServer::new();
     api.remove_api("csinodes");
-    let client = csi_controllers::connect(kube::Config::new(address.parse().unwrap())).unwrap();
+    let client = api.client();
     assert_eq!(Api::<CSINode>::all(client).get_opt("node-1").await.unwrap(), None);
 }

@@ -8,11 +8,11 @@
 use std::future::pending;
 use std::time::Duration;
 
-use csi_controllers::{Controllers, Options, Settings};
+use csi_controllers::{Options, Settings};
 use csi_identity::proto::pluginregistration::v1::RegistrationStatus;
 use csi_identity::proto::pluginregistration::v1::registration_client::RegistrationClient;
 use csi_identity::{
-    Agent, AgentOptions, Endpoint, Plugin, Readiness, ReadinessHandle, RegisterWhen,
+    Agent, AgentOptions, Endpoint, Monitor, Plugin, Readiness, ReadinessHandle, RegisterWhen,
     VolumeExpansion,
 };
 use grpc_socket::{Channel, ConnectOptions};
@@ -21,9 +21,10 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::eventually;
 use crate::fake_api_server::{FakeApiServer, InjectedFault};
 use crate::fake_driver::DRIVER_NAME;
+use crate::running_controllers::{ControllerTasks, RunningControllers};
+use crate::{captured_log, eventually};
 
 const NODE: &str = "node-1";
 const IDENTITY_ANNOTATION: &str = "csi-identity.github.io/disk.acme.io";
@@ -33,8 +34,7 @@ const STARTUP_TAINT: &str = "disk.acme.io/not-ready";
 /// start a CSI driver for this node, and an agent that registers the driver with the kubelet.
 struct TestNode {
     api: FakeApiServer,
-    /// The client configuration for connecting to the fake API server.
-    client_config: kube::Config,
+    tasks: ControllerTasks,
     /// The temporary directory for the driver's socket and the registration socket.
     directory: TempDir,
 }
@@ -49,10 +49,9 @@ struct RunningDriver {
 }
 
 impl TestNode {
-    async fn new() -> Self {
-        let (api, address) = FakeApiServer::start().await;
-        let client_config = kube::Config::new(address.parse().unwrap());
-        let node = Self { api, client_config, directory: tempfile::tempdir().unwrap() };
+    fn new() -> Self {
+        let api = FakeApiServer::new();
+        let node = Self { api, tasks: ControllerTasks::default(), directory: crate::temp_dir() };
         node.put_node("first");
         node.put_csi_node("first");
         node
@@ -94,7 +93,13 @@ impl TestNode {
     /// Starts csi-identity's agent, which runs beside a driver. The agent offers the driver to the
     /// kubelet for registration, writes the driver's version and readiness into an annotation of
     /// the CSINode, and removes the Node's `not-ready` taint.
-    async fn start_agent(&self) -> Controllers {
+    async fn start_agent(&self) -> RunningControllers {
+        let (monitor, plugin, options, settings) = self.start_registrar().await;
+        self.tasks.spawn(monitor, plugin, options, settings, &self.api.dialer())
+    }
+
+    /// Starts only the agent's registration, and returns the arguments for starting its other tasks.
+    async fn start_registrar(&self) -> (Monitor, csi_identity::Options, Options, Settings) {
         let agent_options = AgentOptions {
             register: true,
             register_when: RegisterWhen::Serving,
@@ -106,7 +111,7 @@ impl TestNode {
         let monitor = agent.monitor();
         tokio::spawn(agent.run_until(pending()));
         let options = Options {
-            api_server: Some(self.client_config.clone()),
+            api_server: Some(FakeApiServer::config()),
             pod_name: Some("disk-x7k2p".to_owned()),
             ..Options::default()
         };
@@ -114,7 +119,7 @@ impl TestNode {
         settings.probe_interval = Duration::from_millis(100);
         settings.identity.publish_identity = true;
         settings.identity.startup_taint = Some(STARTUP_TAINT.to_owned());
-        csi_controllers::start_with(monitor, &plugin, options, settings).await.unwrap()
+        (monitor, plugin, options, settings)
     }
 
     /// Calls NotifyRegistrationStatus on the registration socket, as the kubelet does after it has
@@ -159,9 +164,9 @@ impl RunningDriver {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_csinode_annotation_shows_the_driver_version_and_readiness_and_is_removed_at_shutdown() {
-    let node = TestNode::new().await;
+    let node = TestNode::new();
     let driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
     node.wait_for_annotation(
@@ -183,11 +188,11 @@ async fn a_csinode_annotation_shows_the_driver_version_and_readiness_and_is_remo
     assert_eq!(node.annotations(), json!({"a": "b"}));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_driver_that_restarts_with_another_version_or_name_gets_its_csinode_annotation_replaced()
 {
     for (name, version) in [(DRIVER_NAME, "2.0.0"), ("other.acme.io", "1.2.3")] {
-        let node = TestNode::new().await;
+        let node = TestNode::new();
         let driver = node.start_driver(DRIVER_NAME, "1.2.3");
         let agent = node.start_agent().await;
         node.wait_for_annotation("version: 1.2.3").await;
@@ -200,10 +205,10 @@ async fn a_driver_that_restarts_with_another_version_or_name_gets_its_csinode_an
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_drivers_csinode_annotation_is_kept_at_shutdown_if_another_process_has_overwritten_it()
 {
-    let node = TestNode::new().await;
+    let node = TestNode::new();
     let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
     node.wait_for_annotation("waiting_for_kubelet").await;
@@ -216,9 +221,9 @@ async fn the_drivers_csinode_annotation_is_kept_at_shutdown_if_another_process_h
     assert_eq!(node.annotations()[IDENTITY_ANNOTATION], "successor");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn annotating_the_csinode_and_removing_the_nodes_startup_taint_are_retried_after_a_403() {
-    let node = TestNode::new().await;
+    let node = TestNode::new();
     for request in ["WATCH csinodes", "PATCH csinodes", "GET nodes", "PATCH nodes"] {
         node.api.inject_fault(InjectedFault {
             request,
@@ -237,21 +242,25 @@ async fn annotating_the_csinode_and_removing_the_nodes_startup_taint_are_retried
 
 #[tokio::test]
 async fn a_login_to_the_api_server_that_fails_at_startup_is_retried() {
-    let mut node = TestNode::new().await;
+    let node = TestNode::new();
     let credential_file = node.directory.path().join("answer");
     let exec = json!({"command": "cat", "args": [credential_file], "interactiveMode": "Never"});
-    node.client_config.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
+    let mut config = kube::Config::new(node.api.listen().await.parse().unwrap());
+    config.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
     let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
-    let agent = node.start_agent().await;
+    let (monitor, plugin, mut options, settings) = node.start_registrar().await;
+    options.api_server = Some(config);
+    let agent = csi_controllers::start_with(monitor, &plugin, options, settings).await.unwrap();
+    assert_eq!(captured_log::count("cannot log in, retrying"), 1);
     std::fs::write(credential_file, json!({"status": {"token": "fresh"}}).to_string()).unwrap();
     node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
     agent.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_nodes_startup_taint_is_removed_only_when_the_driver_is_registered_and_ready() {
-    let node = TestNode::new().await;
+    let node = TestNode::new();
     let driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
     node.wait_for_annotation("readiness: ready").await;
@@ -267,20 +276,16 @@ async fn the_nodes_startup_taint_is_removed_only_when_the_driver_is_registered_a
     agent.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_recreated_node_keeps_its_startup_taint_until_its_csinode_object_is_recreated_too() {
-    // The subscriber is global, because the agent logs from a separate thread.
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
-    warnings.with_writer(log.reopen().unwrap()).init();
-    let node = TestNode::new().await;
+    let node = TestNode::new();
     let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
     node.confirm_registration().await;
     eventually("the taint is removed", || node.is_untainted()).await;
     node.put_node("second");
     let reason = "the startup taint stays: the CSINode belongs to an earlier Node";
-    eventually(reason, || std::fs::read_to_string(&log).unwrap().contains(reason)).await;
+    eventually(reason, || captured_log::count(reason) > 0).await;
     assert!(!node.is_untainted());
     node.put_csi_node("second");
     node.wait_for_annotation("registration: registered").await;
@@ -288,10 +293,10 @@ async fn a_recreated_node_keeps_its_startup_taint_until_its_csinode_object_is_re
     agent.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_publish_identity_setting_removes_and_restores_the_drivers_csinode_annotation_at_runtime()
  {
-    let node = TestNode::new().await;
+    let node = TestNode::new();
     let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let agent = node.start_agent().await;
     node.wait_for_annotation("version: 1.2.3").await;

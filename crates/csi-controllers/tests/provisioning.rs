@@ -7,7 +7,7 @@ use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn creating_a_pvc_creates_a_volume_and_deleting_the_pvc_deletes_the_volume() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
@@ -66,7 +66,7 @@ async fn a_volume_is_created_once_and_deleted_despite_transient_api_server_error
     cluster.delete_pvc_and_wait("data").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn provisioning_continues_after_the_api_server_ends_the_watches() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
@@ -79,7 +79,7 @@ async fn provisioning_continues_after_the_api_server_ends_the_watches() {
     assert!(cluster.api.request_count("WATCH persistentvolumeclaims") < 10);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_volume_leaks_if_the_provisioner_crashes_during_create_volume_and_the_pvc_is_then_deleted()
  {
     let cluster = TestCluster::start().await;
@@ -99,7 +99,7 @@ async fn no_volume_leaks_if_the_provisioner_crashes_during_create_volume_and_the
     assert_eq!(cluster.unfinished_volume_count(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_volume_is_reported_as_leaked_if_its_pvc_has_meanwhile_got_a_pv_for_another_volume() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
@@ -119,7 +119,7 @@ async fn a_new_volume_is_reported_as_leaked_if_its_pvc_has_meanwhile_got_a_pv_fo
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leak_warning_is_emitted_if_a_state_file_from_an_older_version_names_a_pvc_that_no_longer_exists()
  {
     let cluster = TestCluster::start().await;
@@ -140,7 +140,7 @@ async fn a_leak_warning_is_emitted_if_a_state_file_from_an_older_version_names_a
     assert_eq!(cluster.pvc("source")["metadata"]["finalizers"], json!([]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_corrupt_file_in_the_provisioners_state_directory_is_kept_and_does_not_stop_provisioning()
 {
     let cluster = TestCluster::start().await;
@@ -170,7 +170,7 @@ async fn start_with_pvc_deleted_after_timeout() -> TestCluster {
     cluster
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_a_pvc_after_create_volume_timed_out_leaks_no_volume() {
     let cluster = start_with_pvc_deleted_after_timeout().await;
     eventually("CreateVolume is retried", || cluster.driver.call_count("CreateVolume") == 2).await;
@@ -179,7 +179,7 @@ async fn deleting_a_pvc_after_create_volume_timed_out_leaks_no_volume() {
     assert_eq!((cluster.driver.volume_ids().len(), cluster.unfinished_volume_count()), (0, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn recreating_a_pvc_during_provisioning_creates_a_new_volume_and_deletes_the_first_volume() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--retry-interval-start=5m");
@@ -196,7 +196,7 @@ async fn recreating_a_pvc_during_provisioning_creates_a_new_volume_and_deletes_t
     assert_eq!(cluster.driver.volume_ids().len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_provisioner_accepts_the_beta_storage_class_annotation_and_skips_a_pvc_that_already_names_a_pv()
  {
     let cluster = TestCluster::start().await;
@@ -207,10 +207,11 @@ async fn the_provisioner_accepts_the_beta_storage_class_annotation_and_skips_a_p
     cluster.create_pvc("restored", &[("volumeName", json!("of-a-backup"))]);
     cluster.run_controllers();
     eventually("the PVC is bound", || cluster.is_bound("old")).await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
     assert_eq!(cluster.driver.volume_ids().len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn resource_exhausted_from_create_volume_sends_the_pvc_back_to_the_scheduler() {
     let cluster = TestCluster::start().await;
     cluster.run_controllers();
@@ -231,7 +232,7 @@ async fn resource_exhausted_from_create_volume_sends_the_pvc_back_to_the_schedul
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_with_immediate_binding_is_provisioned_only_on_a_node_with_enough_free_space() {
     let cluster = TestCluster::start().await;
     cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
@@ -251,7 +252,7 @@ async fn a_pvc_with_immediate_binding_is_provisioned_only_on_a_node_with_enough_
     assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn recreating_the_storage_class_makes_the_provisioner_retry_a_failing_pvc_at_once() {
     for error in [Status::invalid_argument("no such pool"), Status::deadline_exceeded("slow pool")]
     {
@@ -268,7 +269,7 @@ async fn recreating_the_storage_class_makes_the_provisioner_retry_a_failing_pvc_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_keeps_one_up_to_date_csi_storage_capacity_for_each_storage_class() {
     let mut cluster = TestCluster::start().await;
     cluster.options.pod_name = Some("pod".into());
@@ -293,7 +294,8 @@ async fn a_node_keeps_one_up_to_date_csi_storage_capacity_for_each_storage_class
     eventually("one capacity object is left", || capacities() == ["100Gi"]).await;
     cluster.create_pvc("data", &[]);
     // The next poll is a minute away, so only the new volume can cause an update in time.
-    eventually("the capacity is reduced", || capacities() == ["99Gi"]).await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+    assert_eq!(capacities(), ["99Gi"]);
 
     let object = cluster.api.list("csistoragecapacities").remove(0);
     assert_eq!(object["metadata"]["ownerReferences"][0]["uid"], "new");
@@ -309,7 +311,7 @@ async fn a_node_keeps_one_up_to_date_csi_storage_capacity_for_each_storage_class
     eventually("the capacity object is deleted", || capacities().is_empty()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_snapshot_has_a_finalizer_while_pvcs_are_restored_from_it() {
     let cluster = TestCluster::start().await;
     let group = "snapshot.storage.k8s.io";
@@ -346,7 +348,7 @@ async fn a_volume_snapshot_has_a_finalizer_while_pvcs_are_restored_from_it() {
     eventually("the finalizer is removed", || finalizers() == json!([])).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_released_pv_from_the_upstream_external_provisioner_is_deleted_together_with_its_volume()
 {
     let cluster = TestCluster::start().await;
@@ -381,7 +383,7 @@ async fn a_released_pv_from_the_upstream_external_provisioner_is_deleted_togethe
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn provisioning_metrics_have_the_same_names_as_in_external_provisioner() {
     let cluster = TestCluster::start().await;
     let agent = cluster.run_with_agent().await;
@@ -431,7 +433,7 @@ async fn start_with_failed_clone(error: Status) -> TestCluster {
     cluster
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_the_source_pvc_of_a_failed_clone_is_delayed_until_a_retry_of_the_clone_succeeds()
 {
     let cluster = start_with_failed_clone(Status::internal("busy")).await;
@@ -440,7 +442,7 @@ async fn deleting_the_source_pvc_of_a_failed_clone_is_delayed_until_a_retry_of_t
     eventually("the source is gone", || cluster.pvc("source").is_null()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_source_pvc_of_an_unfinished_clone_becomes_deletable_once_the_clone_pvc_and_its_secret_are_gone()
  {
     let cluster = start_with_failed_clone(Status::aborted("busy")).await;
@@ -451,7 +453,7 @@ async fn the_source_pvc_of_an_unfinished_clone_becomes_deletable_once_the_clone_
     assert_eq!(cluster.unfinished_volume_count(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn if_the_storage_class_is_replaced_after_a_lost_create_volume_response_the_pv_uses_the_old_class()
  {
     let mut cluster = TestCluster::start().await;
@@ -471,7 +473,7 @@ async fn if_the_storage_class_is_replaced_after_a_lost_create_volume_response_th
     assert!(cluster.api.list("persistentvolumes")[0]["spec"]["mountOptions"].is_null());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_driver_without_create_delete_volume_gets_neither_call() {
     let mut cluster = TestCluster::start().await;
     let name = crate::fake_driver::DRIVER_WITHOUT_PROVISIONING;
@@ -497,7 +499,7 @@ async fn a_driver_without_create_delete_volume_gets_neither_call() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_empty_volume_is_not_accepted_as_a_clone() {
     let cluster = start_with_failed_clone(Status::internal("busy")).await;
     cluster.driver.edit_created_volumes(|volume| volume.content_source = None);
@@ -507,7 +509,7 @@ async fn an_empty_volume_is_not_accepted_as_a_clone() {
     assert!(!cluster.is_bound("clone"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_that_is_too_small_is_deleted_but_an_unknown_size_is_accepted() {
     let cluster = TestCluster::start().await;
     cluster.driver.edit_created_volumes(|volume| volume.capacity_bytes -= 1);
@@ -520,7 +522,7 @@ async fn a_volume_that_is_too_small_is_deleted_but_an_unknown_size_is_accepted()
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn delete_volume_is_not_called_for_an_unusable_volume_without_an_id() {
     let cluster = TestCluster::start().await;
     cluster.driver.edit_created_volumes(|volume| {

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
+use crate::running_controllers::RunningControllers;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
 
@@ -38,7 +39,7 @@ pub(crate) fn replace_pv(cluster: &TestCluster) {
 }
 
 /// Starts the controllers, and waits until the VolumeAttachment `a` is attached.
-pub(crate) async fn run_until_attached(cluster: &TestCluster) -> tokio::task::AbortHandle {
+pub(crate) async fn run_until_attached(cluster: &TestCluster) -> RunningControllers {
     let controllers = cluster.run_controllers();
     eventually("the volume is attached", || attachment(cluster)["status"]["attached"] == true)
         .await;
@@ -59,7 +60,7 @@ pub(crate) async fn delete_attachment_and_wait(
     cluster.driver.unpublish_calls()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_detach_uses_the_original_volume_handle_if_the_pv_was_replaced_or_deleted() {
     let delete_pv = |cluster: &TestCluster| force_delete(cluster, "persistentvolumes", "data");
     for change in [replace_pv, delete_pv] {
@@ -71,7 +72,7 @@ async fn a_detach_uses_the_original_volume_handle_if_the_pv_was_replaced_or_dele
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_attached_by_the_upstream_attacher_is_not_detached_if_its_pv_now_names_another_volume()
  {
     for is_replaced in [false, true] {
@@ -97,7 +98,7 @@ async fn a_volume_attached_by_the_upstream_attacher_is_not_detached_if_its_pv_no
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unfinished_attach_by_external_attacher_gets_a_warning_and_no_detach_if_the_csinode_is_gone()
  {
     let cluster = start_with_attachment().await;
@@ -113,7 +114,7 @@ async fn an_unfinished_attach_by_external_attacher_gets_a_warning_and_no_detach_
     cluster.wait_for_event("PossibleLeak", &warning).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn if_an_attached_pv_is_changed_to_another_driver_the_detach_uses_the_old_secret_and_not_the_new_one()
  {
     let mut cluster = start_with_attachment().await;
@@ -128,7 +129,7 @@ async fn if_an_attached_pv_is_changed_to_another_driver_the_detach_uses_the_old_
     assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn if_a_nodes_csi_id_changes_the_attacher_attaches_to_the_new_id_and_warns_about_the_old_id()
 {
     let mut cluster = start_with_attachment().await;
@@ -141,7 +142,7 @@ async fn if_a_nodes_csi_id_changes_the_attacher_attaches_to_the_new_id_and_warns
     cluster.wait_for_event("PossibleLeak", LEAK_WARNING).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_detach_warns_of_a_possible_leak_if_the_node_was_replaced_or_the_attachment_came_from_a_backup()
  {
     type ClusterChange = fn(&TestCluster);
@@ -193,7 +194,7 @@ async fn a_detach_warns_of_a_possible_leak_if_the_node_was_replaced_or_the_attac
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_inline_volume_is_attached_again_after_it_was_detached_outside_kubernetes() {
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = std::time::Duration::from_millis(50);
@@ -254,7 +255,7 @@ fn pv_zone(pv: &Value) -> &Value {
     &terms[0]["matchExpressions"][0]["values"][0]
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_moved_to_another_zone_after_a_create_volume_timeout_gets_the_old_zone_if_the_volume_is_there()
  {
     for (error, expected) in [(None, "b"), (Some(Status::already_exists("in zone a")), "a")] {
@@ -264,7 +265,7 @@ async fn a_pvc_moved_to_another_zone_after_a_create_volume_timeout_gets_the_old_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_create_volume_timeouts_in_five_zones_the_volume_is_found_in_any_of_them() {
     let zones = ["a", "b", "c", "d", "e"];
     for (later_calls, zone_with_volume) in zones.into_iter().rev().enumerate() {
@@ -290,7 +291,7 @@ async fn after_create_volume_timeouts_in_five_zones_the_volume_is_found_in_any_o
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_timed_out_create_volume_is_remembered_after_a_second_call_for_the_same_node_in_a_new_zone()
  {
     let timeouts = ["b is slow", "c is slow"].map(Status::deadline_exceeded);
@@ -306,7 +307,7 @@ async fn a_timed_out_create_volume_is_remembered_after_a_second_call_for_the_sam
     assert_eq!(pv_zone(&cluster.api.list("persistentvolumes")[0]), "a");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_create_volume_timeouts_in_two_zones_the_pv_gets_the_zone_in_which_the_volume_exists()
 {
     let errors = [Status::deadline_exceeded("slow too"), Status::already_exists("in zone a")];
@@ -318,7 +319,7 @@ async fn after_create_volume_timeouts_in_two_zones_the_pv_gets_the_zone_in_which
     assert_eq!(pv_zone(&cluster.api.list("persistentvolumes")[0]), "a");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_deletes_a_released_local_volume_even_if_its_pv_has_the_labels_of_another_node() {
     let cluster = TestCluster::start().await;
     let labels = json!({

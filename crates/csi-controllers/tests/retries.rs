@@ -43,7 +43,7 @@ async fn wait_for_attachment_status(cluster: &TestCluster, field: &str) {
     eventually(field, || !attachment(cluster)["status"][field].is_null()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_attacher_stops_retrying_a_failed_reattach_once_list_volumes_shows_the_volume_as_attached()
  {
     for error in [Status::internal("already attached"), Status::deadline_exceeded("slow")] {
@@ -62,7 +62,7 @@ async fn the_attacher_stops_retrying_a_failed_reattach_once_list_volumes_shows_t
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_attacher_reports_an_error_if_repeating_the_attach_of_an_already_attached_volume_returns_aborted()
  {
     let cluster = start_attacher([]).await;
@@ -77,7 +77,7 @@ async fn the_attacher_reports_an_error_if_repeating_the_attach_of_an_already_att
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_timed_out_attach_or_detach_completes_without_backoff_when_list_volumes_shows_the_requested_state()
  {
     let cluster = start_attacher([Status::deadline_exceeded("slow")]).await;
@@ -92,7 +92,7 @@ async fn a_timed_out_attach_or_detach_completes_without_backoff_when_list_volume
     eventually("the VolumeAttachment is deleted", || attachment(&cluster).is_null()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failing_attach_gets_only_one_immediate_retry_when_list_volumes_shows_the_volume_as_attached()
  {
     let cluster = start_attacher(repeat_n(Status::internal("already attached"), 100)).await;
@@ -103,7 +103,7 @@ async fn a_failing_attach_gets_only_one_immediate_retry_when_list_volumes_shows_
     assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn delete_volume_is_not_retried_before_the_backoff_ends_after_a_failed_precondition_error() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=2m");
@@ -117,10 +117,11 @@ async fn delete_volume_is_not_retried_before_the_backoff_ends_after_a_failed_pre
     cluster.driver.fail_next_calls(repeat_n(Status::failed_precondition("cannot delete"), 100));
     cluster.delete_pvc("data");
     cluster.wait_for_event("VolumeFailedDelete", "cannot delete").await;
+    cluster.let_controllers_react_to("persistentvolumes").await;
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn creating_a_pv_is_retried_after_a_403_without_calling_create_volume_again() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-start=10ms");
@@ -158,7 +159,7 @@ async fn wait_for_pv_attempts(cluster: &TestCluster, count: usize) {
     eventually("the PV is retried", || cluster.api.request_count(CREATE_PV) >= expected).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pv_that_the_api_server_rejects_is_retried_with_the_settings_of_a_recreated_storage_class()
  {
     let cluster = start_with_rejected_pv().await;
@@ -175,7 +176,7 @@ async fn a_pv_that_the_api_server_rejects_is_retried_with_the_settings_of_a_recr
     assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_deleted_while_the_api_server_rejects_its_pv_is_cleaned_up_without_a_second_create_volume()
  {
     let cluster = start_with_rejected_pv().await;
@@ -224,7 +225,7 @@ async fn only_the_failed_get_capacity_call_is_retried_and_its_backoff_grows() {
     assert!(start.elapsed() >= Duration::from_secs(1 + 2 + 4));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attach_error_about_a_secret_goes_away_once_the_secret_and_the_attachment_are_back() {
     let cluster = start_attacher([]).await;
     wait_for_attachment_status(&cluster, "attached").await;
@@ -238,7 +239,7 @@ async fn an_attach_error_about_a_secret_goes_away_once_the_secret_and_the_attach
         .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attached_volume_loses_its_attach_error_if_the_driver_has_no_list_volumes() {
     let mut cluster = TestCluster::start_with_capabilities(&[PublishUnpublishVolume]).await;
     cluster.options.controllers = vec![Controller::Attacher];

@@ -1,19 +1,20 @@
 //! Tests how the controllers' settings affect the calls to the driver and the requests to the API
 //! server.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
 
 use crate::fake_api_server::FakeApiServer;
 use crate::shared_volumes::{attachment, start_with_attachment};
-use crate::{TestCluster, eventually};
+use crate::{TestCluster, eventually, hold_clock};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_worker_threads_flag_limits_the_number_of_pvcs_that_are_provisioned_concurrently() {
     let mut cluster = TestCluster::start().await;
     cluster.set_flags("--worker-threads=2");
@@ -23,13 +24,14 @@ async fn the_worker_threads_flag_limits_the_number_of_pvcs_that_are_provisioned_
     }
     cluster.run_controllers();
     eventually("two calls have begun", || cluster.driver.call_count("CreateVolume") >= 2).await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
     // Without the limit of two workers, all five PVCs would have been read by now.
     assert_eq!(cluster.api.request_count("GET persistentvolumeclaims"), 2);
     cluster.driver.unblock_calls();
     eventually("all volumes are created", || cluster.driver.volume_ids().len() == 5).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_configured_csi_call_timeout_is_enforced_and_sent_to_the_driver_in_the_grpc_timeout_header()
  {
     let mut cluster = start_with_attachment().await;
@@ -41,7 +43,7 @@ async fn the_configured_csi_call_timeout_is_enforced_and_sent_to_the_driver_in_t
     assert_eq!(cluster.driver.last_request_value("grpc-timeout"), "500000u");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_kube_api_qps_flag_throttles_the_requests_to_the_api_server() {
     let mut cluster = start_with_attachment().await;
     let started_at = Instant::now();
@@ -52,7 +54,7 @@ async fn the_kube_api_qps_flag_throttles_the_requests_to_the_api_server() {
     assert!(started_at.elapsed() > Duration::from_secs(1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_the_node_deployment_flag_the_provisioner_creates_volumes_without_a_state_directory() {
     let mut cluster = TestCluster::start().await;
     cluster.options.state_dir = None;
@@ -69,9 +71,11 @@ async fn with_the_node_deployment_flag_the_provisioner_creates_volumes_without_a
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_client_uses_the_proxy_and_the_impersonated_user_of_its_kubeconfig() {
-    let (api, address) = FakeApiServer::start().await;
+    let _clock = hold_clock();
+    let api = FakeApiServer::new();
+    let address = api.listen().await;
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = kube::Config::new("http://cluster.invalid:80".parse().unwrap());
     config.proxy_url = format!("http://a:b@{}", proxy.local_addr().unwrap()).parse().ok();

@@ -34,7 +34,7 @@ pub(crate) async fn start_shared_cluster(controller: Controller) -> TestCluster 
     cluster
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_is_created_in_the_zone_of_the_selected_node_with_the_secrets_of_its_storage_class()
  {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -63,7 +63,7 @@ async fn a_volume_is_created_in_the_zone_of_the_selected_node_with_the_secrets_o
     cluster.delete_pvc_and_wait("data").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_goes_back_to_the_scheduler_if_its_selected_node_or_that_nodes_csinode_is_deleted() {
     for plural in ["nodes", "csinodes"] {
         let cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -75,7 +75,7 @@ async fn a_pvc_goes_back_to_the_scheduler_if_its_selected_node_or_that_nodes_csi
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_is_deleted_even_if_its_provisioner_secret_no_longer_exists() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let parameters = json!({
@@ -92,7 +92,7 @@ async fn a_volume_is_deleted_even_if_its_provisioner_secret_no_longer_exists() {
 
 /// The source PVCs and VolumeSnapshots already have the provisioner's finalizers when the
 /// provisioner starts, as if an earlier replica had added the finalizers and then stopped.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn at_startup_the_provisioner_removes_its_leftover_finalizers_from_unused_clone_and_restore_sources()
  {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -198,14 +198,18 @@ async fn the_attacher_caches_a_csi_node_id_for_concurrent_attaches_but_soon_noti
 
     let drivers = json!([{"name": DRIVER_NAME, "nodeID": "new"}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));
+    // Steady attaches must not keep the cached ID alive.
+    for number in 20..30 {
+        add_attachment(&number.to_string());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     eventually("a new ID is used", || {
-        add_attachment(&attachments().len().to_string());
         attachments().iter().any(|object| object["status"]["attachmentMetadata"]["node"] == "new")
     })
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attach_and_detach_take_as_many_api_requests_as_with_external_attacher() {
     let cluster = start_with_attachment().await;
     cluster.run_controllers();
@@ -219,7 +223,7 @@ async fn an_attach_and_detach_take_as_many_api_requests_as_with_external_attache
     assert_eq!(["volumeattachments", "persistentvolumes"].map(request_counts), [[0, 3], [0, 1]]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_second_attach_does_not_patch_a_pv_that_already_has_the_attacher_finalizer() {
     let cluster = start_with_attachment().await;
     let spec = attachment(&cluster)["spec"].take();
@@ -234,7 +238,7 @@ async fn a_second_attach_does_not_patch_a_pv_that_already_has_the_attacher_final
     assert_eq!(cluster.api.request_count("PATCH persistentvolumes"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_attachment_that_is_deleted_during_its_attach_is_detached() {
     let cluster = start_with_attachment().await;
     cluster.driver.block_calls();
@@ -250,7 +254,7 @@ async fn a_volume_attachment_that_is_deleted_during_its_attach_is_detached() {
 
 /// The API server returns 500 for the update of the VolumeAttachment's status, as it does while an
 /// admission webhook is down.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_status_update_after_an_attach_causes_an_event_and_is_retried() {
     let cluster = start_with_attachment().await;
     cluster.driver.block_calls();
@@ -271,7 +275,7 @@ async fn a_failed_status_update_after_an_attach_causes_an_event_and_is_retried()
         .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_attacher_retries_a_failed_attach_and_detaches_when_the_volume_attachment_is_deleted() {
     let cluster = start_with_attachment().await;
     cluster.driver.fail_next_calls([Status::internal("no free slot")]);
@@ -306,7 +310,7 @@ async fn the_attacher_retries_a_failed_attach_and_detaches_when_the_volume_attac
     assert_eq!(cluster.driver.call_count("ControllerUnpublishVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attach_or_detach_finishes_even_if_the_attacher_crashes_at_any_api_request() {
     let is_attached = |cluster: &TestCluster| attachment(cluster)["status"]["attached"] == true;
     crash_at_each_request(start_with_attachment, is_attached).await;
@@ -349,7 +353,7 @@ async fn a_volume_is_attached_again_if_list_volumes_no_longer_shows_it_as_attach
     assert_eq!(cluster.driver.last_request_value("max_entries"), "500");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_volume_detached_outside_kubernetes_is_reattached_even_if_the_first_listing_of_volumes_never_ends()
  {
     let mut cluster = start_with_attachment().await;
@@ -363,7 +367,7 @@ async fn a_volume_detached_outside_kubernetes_is_reattached_even_if_the_first_li
     eventually("the volume is attached again", || cluster.driver.is_attached("data")).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stale_attach_error_in_an_attached_volume_attachment_is_cleared_by_repeating_the_attach()
 {
     let mut cluster = start_with_attachment().await;
@@ -379,7 +383,7 @@ async fn a_stale_attach_error_in_an_attached_volume_attachment_is_cleared_by_rep
     assert_eq!(cluster.driver.call_count("ControllerPublishVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_released_volume_is_deleted_only_after_its_volume_attachment_is_gone() {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
     let controllers = cluster.run_controllers();
@@ -400,7 +404,7 @@ async fn a_released_volume_is_deleted_only_after_its_volume_attachment_is_gone()
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_resizer_finishes_a_timed_out_volume_attributes_class_change_before_it_applies_the_next()
  {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -454,7 +458,7 @@ async fn the_resizer_finishes_a_timed_out_volume_attributes_class_change_before_
     assert_eq!(volumes[0]["spec"]["volumeAttributesClassName"], "silver");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn capacity_is_published_for_each_zone_and_refreshed_only_for_the_zone_of_a_new_volume() {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster =
@@ -483,7 +487,7 @@ async fn capacity_is_published_for_each_zone_and_refreshed_only_for_the_zone_of_
     assert_eq!([zones_with("98Gi"), zones_with("100Gi")], [1, 2]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_separate_pv_get_request_for_each()
  {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -506,7 +510,7 @@ async fn pvcs_that_are_pending_at_startup_are_provisioned_without_a_separate_pv_
     assert!((1..10).contains(&cluster.api.request_count("GET persistentvolumes")));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_outdated_pending_pvc_in_a_watch_does_not_recreate_a_deleted_volume_made_by_an_earlier_leader()
  {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -532,7 +536,7 @@ async fn an_outdated_pending_pvc_in_a_watch_does_not_recreate_a_deleted_volume_m
     assert_eq!(calls(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_outdated_pending_pvc_in_a_watch_does_not_recreate_a_deleted_volume_made_by_this_provisioner()
  {
     let cluster = start_shared_cluster(Controller::Provisioner).await;
@@ -556,7 +560,7 @@ async fn an_outdated_pending_pvc_in_a_watch_does_not_recreate_a_deleted_volume_m
     assert_eq!(calls(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn provisioning_a_pvc_makes_no_get_requests_for_pvcs_pvs_or_storage_classes() {
     let mut cluster = start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster = Some(ClusterOptions::default());

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::fake_api_server::InjectedFault;
-use crate::{TestCluster, crash_at_each_request, eventually, fake_driver, let_time_pass};
+use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
 
 const CONTENTS: &str = "volumesnapshotcontents";
 const FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
@@ -66,7 +66,7 @@ fn delete_snapshot(cluster: &TestCluster) {
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": metadata}));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn creating_or_deleting_a_snapshot_finishes_even_if_the_snapshotter_crashes_at_any_api_request()
  {
     crash_at_each_request(
@@ -92,7 +92,7 @@ async fn creating_or_deleting_a_snapshot_finishes_even_if_the_snapshotter_crashe
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_a_snapshot_whose_creation_timed_out_leaks_no_snapshot() {
     let cluster = start_snapshotter(|_| {}).await;
     cluster
@@ -112,7 +112,7 @@ async fn deleting_a_snapshot_whose_creation_timed_out_leaks_no_snapshot() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pre_provisioned_snapshot_is_managed_only_by_the_node_whose_driver_has_the_snapshot() {
     let import = |id: &'static str| {
         move |content: &mut Value| {
@@ -147,18 +147,20 @@ async fn a_pre_provisioned_snapshot_is_managed_only_by_the_node_whose_driver_has
     cluster.api.put(CONTENTS, other);
     let is_ready = |name| cluster.api.get(CONTENTS, name).unwrap()["status"]["readyToUse"] == true;
     eventually("the second snapshot is ready", || is_ready("tuesday")).await;
+    cluster.let_controllers_react_to(CONTENTS).await;
     assert_eq!(content(&cluster), before);
 }
 
 /// The `managed-by` label can be missing, because the snapshot-controller sets it only if it runs
 /// with `--enable-distributed-snapshotting`.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_without_a_managed_by_label_is_created_on_the_node_that_has_its_source_volume() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let before = content(&cluster);
     cluster.run_controllers();
     let are_watches_running = || cluster.api.request_count("WATCH volumesnapshotcontents") == 2;
     eventually("the watches run", are_watches_running).await;
+    cluster.let_controllers_react_to(CONTENTS).await;
     assert_eq!(content(&cluster), before);
 
     let on_node = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
@@ -181,7 +183,7 @@ async fn a_snapshot_without_a_managed_by_label_is_created_on_the_node_that_has_i
     eventually("the snapshot is ready", is_ready).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_does_not_label_a_snapshot_as_its_own_if_the_pv_of_the_source_volume_was_deleted() {
     let cluster = start_snapshotter(|content| content["metadata"]["labels"] = json!({})).await;
     let on_node = json!({"key": fake_driver::TOPOLOGY_KEY, "operator": "In", "values": ["node-1"]});
@@ -210,15 +212,17 @@ async fn a_node_does_not_label_a_snapshot_as_its_own_if_the_pv_of_the_source_vol
     eventually("the node knows its volumes", || is_adopted("first")).await;
 
     cluster.api.delete("persistentvolumes", "gone");
+    cluster.let_controllers_react_to("persistentvolumes").await;
     for name in ["gone", "second"] {
         put_content(name);
     }
     let is_ready = || cluster.api.get(CONTENTS, "second").unwrap()["status"]["readyToUse"] == true;
     eventually("the later snapshot is ready", is_ready).await;
+    cluster.let_controllers_react_to(CONTENTS).await;
     assert!(!is_adopted("gone"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn delete_snapshot_is_not_called_for_a_pre_provisioned_snapshot_that_belongs_to_a_group_snapshot()
  {
     let cluster = start_snapshotter(|content| {
@@ -237,7 +241,7 @@ async fn delete_snapshot_is_not_called_for_a_pre_provisioned_snapshot_that_belon
     assert_eq!(cluster.driver.call_count("DeleteSnapshot"), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_snapshotter_stops_retrying_until_a_user_edit_if_a_repeated_create_snapshot_returns_a_new_id()
  {
     let mut cluster = start_snapshotter(|content| {
@@ -257,7 +261,7 @@ async fn the_snapshotter_stops_retrying_until_a_user_edit_if_a_repeated_create_s
     assert_eq!(cluster.driver.call_count("CreateSnapshot"), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_rejected_update_of_a_snapshot_status_is_retried_without_calling_create_snapshot_again() {
     let mut cluster = start_snapshotter(|_| {}).await;
     cluster.set_flags("--retry-interval-start=10ms");
@@ -280,7 +284,7 @@ async fn an_unready_snapshot_is_polled_and_gets_its_size_and_time_later() {
         snapshot.size_bytes = 0;
     });
     cluster.run_controllers();
-    let_time_pass().await;
+    cluster.let_controllers_react_to(CONTENTS).await;
     let unready = json!({"snapshotHandle": "id of snapshot-1", "readyToUse": false});
     assert_eq!(content(&cluster)["status"], unready);
     cluster.driver.edit_snapshot("snapshot-1", |snapshot| {
@@ -303,7 +307,7 @@ async fn a_pre_provisioned_snapshot_is_deleted_only_with_its_volume_snapshot() {
     cluster.run_controllers();
     eventually("the snapshot is ready", || is_ready(&cluster)).await;
     cluster.api.delete(CONTENTS, "monday");
-    let_time_pass().await;
+    cluster.let_controllers_react_to(CONTENTS).await;
     assert_eq!(cluster.driver.snapshot_names(), ["old"]);
     delete_snapshot(&cluster);
     eventually("the status is cleared", || content(&cluster)["status"] == json!({})).await;
@@ -332,14 +336,14 @@ async fn a_local_snapshot_refreshes_the_capacity() {
     cluster.options.controllers.push(Controller::Provisioner);
     cluster.driver.block_calls();
     cluster.run_controllers();
-    let_time_pass().await;
+    cluster.let_controllers_react_to(CONTENTS).await;
     let calls_before = cluster.driver.call_count("GetCapacity");
     cluster.driver.unblock_calls();
-    let_time_pass().await;
+    cluster.let_controllers_react_to(CONTENTS).await;
     assert!(cluster.driver.call_count("GetCapacity") > calls_before);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_driver_without_snapshots_causes_a_clear_error() {
     let name = fake_driver::DRIVER_WITHOUT_PROVISIONING;
     let mut cluster = start_snapshotter(|content| content["spec"]["driver"] = json!(name)).await;

@@ -60,15 +60,16 @@ fn source_finalizers(cluster: &TestCluster, plural: &str) -> Value {
     cluster.api.get(plural, "source").unwrap()["metadata"]["finalizers"].take()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_source_that_is_deleted_after_a_failed_attempt_stays_until_the_retry_succeeds() {
     for (plural, manages_all_nodes) in SETUPS {
         for fails_before_the_call in [false, true] {
             let cluster = start_with_sources(manages_all_nodes).await;
             if fails_before_the_call {
                 require_secrets(&cluster);
+            } else {
+                cluster.driver.fail_next_calls(repeat_n(Status::internal("busy"), 1000));
             }
-            cluster.driver.fail_next_calls(repeat_n(Status::internal("busy"), 1000));
             create_copy(&cluster, "copy", plural);
             cluster.run_controllers();
             cluster
@@ -86,7 +87,7 @@ async fn a_source_that_is_deleted_after_a_failed_attempt_stays_until_the_retry_s
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_source_keeps_its_finalizer_until_its_last_pending_pvc_is_deleted() {
     for (plural, manages_all_nodes) in SETUPS {
         let cluster = start_with_sources(manages_all_nodes).await;
@@ -105,7 +106,7 @@ async fn a_source_keeps_its_finalizer_until_its_last_pending_pvc_is_deleted() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cloned_pvc_that_names_a_former_provisioner_can_be_deleted() {
     for manages_all_nodes in [false, true] {
         let cluster = start_with_sources(manages_all_nodes).await;

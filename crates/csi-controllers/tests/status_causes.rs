@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::{TEST_TIMEOUT, TestCluster, eventually};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn status_command_detects_a_stuck_pvc_from_the_annotations_of_its_events_and_not_from_their_text()
  {
     let cluster = TestCluster::start().await;
@@ -34,7 +34,7 @@ async fn status_command_detects_a_stuck_pvc_from_the_annotations_of_its_events_a
         cluster.api.put("events", event);
     }
 
-    let client = csi_controllers::connect(cluster.options.api_server.clone().unwrap()).unwrap();
+    let client = cluster.api.client();
     for (age_seconds, expected) in [
         (0, &["default/refused"][..]),
         (120, &["default/no-class", "default/no-snapshot", "default/no-source", "default/refused"]),

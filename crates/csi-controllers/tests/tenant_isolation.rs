@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{TestCluster, eventually, shared_volumes};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_that_cannot_be_parsed_does_not_stop_the_provisioning_of_other_pvcs() {
     for cluster in [
         TestCluster::start().await,
@@ -27,7 +27,7 @@ async fn a_pvc_that_cannot_be_parsed_does_not_stop_the_provisioning_of_other_pvc
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_storage_class_name_is_escaped_in_events_and_is_not_used_as_a_metric_label() {
     let cluster = TestCluster::start().await;
     let class = format!("odd\n{}", "x".repeat(5000));
@@ -39,7 +39,7 @@ async fn an_unknown_storage_class_name_is_escaped_in_events_and_is_not_used_as_a
     assert!(agent.get("/metrics").await.contains(r#"failed_total{class="",source="other"}"#));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_provisioners_state_directory_and_its_files_are_accessible_only_to_their_owner() {
     let cluster = TestCluster::start().await;
     let directory = cluster.directory.path().join("unfinished-volumes");

@@ -7,7 +7,7 @@ use tonic::Status;
 use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::shared_volumes::start_shared_cluster;
-use crate::{TestCluster, eventually, let_time_pass};
+use crate::{TestCluster, eventually};
 
 /// Adds the PV that another process would create for the PVC `data`, with another volume on `node`.
 fn put_competing_pv(cluster: &TestCluster, node: &str) {
@@ -44,11 +44,11 @@ async fn a_call_is_not_repeated_while_its_pvc_cannot_be_read() {
     cluster.run_controllers();
     cluster.wait_for_event("ProvisioningFailed", "slow").await;
     cluster.api.forbid("GET persistentvolumeclaims");
-    let_time_pass().await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
     assert_eq!(cluster.driver.call_count("CreateVolume"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_competing_pv_causes_a_leak_warning_before_the_watch_shows_the_binding() {
     let cluster = start_with_pending_pvc().await;
     cluster.driver.block_calls();
@@ -77,14 +77,12 @@ async fn the_volume_id_of_a_deleted_pvc_is_requested_again_if_a_pv_may_have_exis
     for rejections in [0, 1] {
         let cluster = start_with_pending_pvc().await;
         let request = "POST persistentvolumes";
-        for (status, times) in [(403, rejections), (500, usize::MAX)] {
-            cluster.api.inject_fault(InjectedFault {
-                request,
-                status,
-                times,
-                applies_request: false,
-            });
+        let fault =
+            |status, times| InjectedFault { request, status, times, applies_request: false };
+        if rejections > 0 {
+            cluster.api.inject_fault(fault(403, rejections));
         }
+        cluster.api.inject_fault(fault(500, usize::MAX));
         cluster.run_controllers();
         eventually("a write gets 500", || cluster.api.request_count(request) > rejections).await;
         cluster.delete_pvc("data");
@@ -94,7 +92,7 @@ async fn the_volume_id_of_a_deleted_pvc_is_requested_again_if_a_pv_may_have_exis
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_attempt_to_write_a_pv_is_remembered_across_replaced_storage_classes() {
     let mut cluster = start_with_pending_pvc().await;
     cluster.set_flags("--retry-interval-start=5m");
@@ -122,7 +120,7 @@ async fn an_attempt_to_write_a_pv_is_remembered_across_replaced_storage_classes(
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_pvc_that_moves_back_and_forth_has_one_earlier_call_for_each_node() {
     let mut cluster = start_shared_cluster(Provisioner).await;
     cluster.set_flags("--retry-interval-start=5m");

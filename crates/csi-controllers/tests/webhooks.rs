@@ -10,7 +10,7 @@ use tonic::Status;
 use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{TestCluster, eventually, snapshots};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hanging_requests_to_create_pvs_block_neither_attaching_volumes_nor_emitting_events() {
     let mut cluster = start_with_attachment().await;
     cluster.options.controllers.push(Controller::Provisioner);

@@ -16,6 +16,7 @@ mod limited_body;
 mod priority_mutex;
 mod proxy;
 mod rate_limit;
+mod stream;
 mod tls;
 mod transport;
 
@@ -42,6 +43,7 @@ pub(crate) use self::limited_body::is_response_too_large;
 pub(crate) use self::priority_mutex::{PriorityGuard, PriorityMutex};
 use self::proxy::ApiServerProxy;
 pub(crate) use self::rate_limit::{RateLimiter, with_retry_flag};
+pub use self::stream::Dialer;
 use self::tls::TlsSettings;
 use self::transport::{ClientPurpose, HttpTransport, query_parameters};
 
@@ -80,7 +82,7 @@ const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(5);
 /// Fails if the address, the proxy, a certificate or a key is invalid. This function sends no
 /// request, so an unreachable server is not an error.
 pub fn connect(config: Config) -> kube::Result<Client> {
-    ApiServer::new(config)?.new_client(FEW_CONCURRENT_REQUESTS, None)
+    ApiServer::new(config, None)?.new_client(FEW_CONCURRENT_REQUESTS, None)
 }
 
 /// Creates a client like [`connect`], and loads the credentials immediately. If the kubeconfig has
@@ -90,7 +92,7 @@ pub fn connect(config: Config) -> kube::Result<Client> {
 ///
 /// Fails like [`connect`], and if the credentials cannot be read or the login plugin fails.
 pub async fn log_in(config: Config, timeout: Duration) -> Result<Client, ConnectError> {
-    let server = ApiServer::new(config)?;
+    let server = ApiServer::new(config, None)?;
     server.credentials_provider.credentials(Some(timeout)).await?;
     server
         .new_client(FEW_CONCURRENT_REQUESTS, None)
@@ -105,6 +107,8 @@ pub(crate) struct ApiServer {
     config: Config,
     tls: TlsSettings,
     proxy: Option<ApiServerProxy>,
+    /// The source of the connections in a test, which replaces TCP and the proxy.
+    dialer: Option<Dialer>,
     credentials_provider: CredentialsProvider,
     /// The number of reconnects that were requested so far. When the number increases, all API
     /// server clients replace their HTTP/1 connections.
@@ -115,7 +119,10 @@ pub(crate) struct ApiServer {
 impl ApiServer {
     /// Validates `config` and reads the credential files. Fails if the address, the proxy, a
     /// certificate or a credential file is invalid.
-    pub(crate) fn new(mut config: Config) -> Result<Arc<Self>, ConnectError> {
+    pub(crate) fn new(
+        mut config: Config,
+        dialer: Option<Dialer>,
+    ) -> Result<Arc<Self>, ConnectError> {
         config.cluster_url = kubeconfig::remove_url_credentials(&config.cluster_url)?;
         if !matches!(config.cluster_url.scheme_str(), Some("http" | "https")) {
             return Err(ConnectError::invalid_address(&config.cluster_url.to_string()));
@@ -136,6 +143,7 @@ impl ApiServer {
             config,
             tls,
             proxy,
+            dialer,
             credentials_provider,
             reconnect_count: AtomicU64::default(),
             has_responded: AtomicBool::default(),

@@ -93,7 +93,7 @@ mod tests {
         let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
         tokio::spawn(async { axum::serve(listener, router).await });
         let one_per_hour = RateLimiter::new(Some(1.0 / 3600.0), std::num::NonZeroU32::MIN);
-        let server = ApiServer::new(kube::Config::new(url)).unwrap();
+        let server = ApiServer::new(kube::Config::new(url), None).unwrap();
         let pvs = Api::<PersistentVolume>::all(server.new_client(1, one_per_hour).unwrap());
         let mut object_count = 0;
         let list = for_each_object(&pvs, ListParams::default(), |_| object_count += 1);

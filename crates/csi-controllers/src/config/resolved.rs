@@ -390,7 +390,7 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    #[command(no_binary_name = true)]
+    #[command(no_binary_name = true, mut_args = |flag| flag.env(None))]
     struct TestArgs {
         #[command(flatten)]
         agent: AgentOptions,

@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    #[command(no_binary_name = true)]
+    #[command(no_binary_name = true, mut_args = |flag| flag.env(None))]
     struct CustomBinaryArgs {
         #[command(flatten)]
         options: Options,

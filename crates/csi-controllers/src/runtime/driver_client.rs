@@ -476,7 +476,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_driver_client_reconnects_if_the_old_driver_hangs_and_a_new_driver_listens_at_the_same_path()
      {
-        let directory = tempfile::tempdir().unwrap();
+        let directory =
+            tempfile::tempdir_in(grpc_socket::temp_dir("/.tmp123456/csi.sock".len())).unwrap();
         let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
         let hanging_listener = UnixListener::bind(endpoint.path()).unwrap();
         let client =
@@ -501,14 +502,7 @@ mod tests {
             assert_eq!(probe().await.unwrap_err().grpc_code(), Some(Code::Unavailable));
             probe().await
         };
-        // Short steps keep the paused clock from jumping while a response is still in a socket.
-        let clock_steps = async {
-            loop {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
         tokio::select! {
-            () = clock_steps => {}
             result = replace_driver => panic!("{result:?}"),
             never = client.keep_connected() => match never {},
             result = timeout(Duration::from_secs(45), calls) => assert!(result.unwrap().is_ok()),

@@ -9,6 +9,7 @@
 //! requests therefore get new connections after a server error or a long wait, and a watch without
 //! HTTP/2 always gets a new connection.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,16 +25,16 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kube::client::Body;
 use parking_lot::Mutex;
 use rustls::sign::CertifiedKey;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
-use tower::{BoxError, ServiceExt};
+use tower::{BoxError, ServiceExt, service_fn};
 
 use super::error::ConnectError;
 use super::error_response::ErrorResponse;
 use super::limited_body::{IdleTimeout, LimitedBody};
 use super::proxy::ApiServerProxy;
+use super::stream::{Stream, boxed};
 use super::{ApiServer, READ_TIMEOUT};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,11 +64,8 @@ const RECONNECT_AFTER_WAIT: Duration = Duration::from_secs(3);
 /// hyper's default is 2 MB.
 const HTTP2_WINDOW_BYTES: u32 = 64 * 1024;
 
-/// A TCP connection to the API server or to a proxy. The connection uses TLS at this layer only if
-/// it leads to an HTTPS proxy.
-type ServerOrProxyStream = MaybeHttpsStream<TokioIo<TcpStream>>;
-type BoxedConnector<S = ServerOrProxyStream> = BoxCloneSyncService<Uri, S, BoxError>;
-type ConnectionPool = legacy::Client<BoxedConnector<MaybeHttpsStream<ServerOrProxyStream>>, Body>;
+type BoxedConnector<S = Box<dyn Stream>> = BoxCloneSyncService<Uri, S, BoxError>;
+type ConnectionPool = legacy::Client<BoxedConnector<MaybeHttpsStream<Box<dyn Stream>>>, Body>;
 
 /// The kind of requests that an API server client is created for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -244,24 +242,31 @@ impl ConnectionPools {
         tcp.set_keepalive(Some(TCP_KEEPALIVE_INTERVAL));
         tcp.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(2));
-        let connector: BoxedConnector = match &server.proxy {
-            None => BoxCloneSyncService::new(tcp.map_response(Into::into).map_err(BoxError::from)),
-            Some(ApiServerProxy::Http(proxy)) => {
+        let connector: BoxedConnector = match (server.dialer.clone(), &server.proxy) {
+            (Some(dial), _) => BoxCloneSyncService::new(service_fn(move |_| {
+                ready(Ok(boxed(TokioIo::new(dial()))))
+            })),
+            (None, None) => {
+                BoxCloneSyncService::new(tcp.map_response(boxed).map_err(BoxError::from))
+            }
+            (None, Some(ApiServerProxy::Http(proxy))) => {
                 let mut tunnel = Tunnel::new(proxy.uri().clone(), tls.wrap_connector(tcp, &[]));
                 if let Some(login) = proxy.basic_auth() {
                     tunnel = tunnel.with_auth(login.clone());
                 }
                 let uri = proxy.uri().clone();
                 BoxCloneSyncService::new(
-                    tunnel.map_err(move |error| proxy_error(&uri, error.into())),
+                    tunnel
+                        .map_response(boxed)
+                        .map_err(move |error| proxy_error(&uri, error.into())),
                 )
             }
-            Some(ApiServerProxy::Socks(proxy)) => {
+            (None, Some(ApiServerProxy::Socks(proxy))) => {
                 let mut socks = SocksV5::new(proxy.uri().clone(), tcp);
                 if let Some((user, password)) = proxy.raw_auth() {
                     socks = socks.with_auth(user.to_owned(), password.to_owned());
                 }
-                let socks = socks.map_response(Into::into);
+                let socks = socks.map_response(boxed);
                 let uri = proxy.uri().clone();
                 BoxCloneSyncService::new(
                     socks.map_err(move |error| proxy_error(&uri, error.into())),

@@ -139,7 +139,7 @@ impl Registrar {
                 () = sleep_until_deadline(deadline) => RegistrationEvent::Timeout,
                 Some(_) = draining_servers.join_next() => continue,
             };
-            self.registration.handle(event, Instant::now());
+            self.registration.handle(event, tokio::time::Instant::now().into_std());
 
             let wanted_number = self.registration.wanted_socket().map(|wanted| wanted.number);
             let current_number = socket.as_ref().map(|socket| socket.number);
@@ -217,13 +217,17 @@ impl Registrar {
             calls: calls.clone(),
         };
         let socket = RegistrationSocket::serve(number, listener, service);
-        self.registration.handle(RegistrationEvent::SocketCreated, Instant::now());
+        self.registration
+            .handle(RegistrationEvent::SocketCreated, tokio::time::Instant::now().into_std());
         Ok(Some(socket))
     }
 
     /// Tells the state machine why the registration socket cannot be created.
     fn block(&mut self, reason: String) {
-        self.registration.handle(RegistrationEvent::SocketBlocked(reason), Instant::now());
+        self.registration.handle(
+            RegistrationEvent::SocketBlocked(reason),
+            tokio::time::Instant::now().into_std(),
+        );
     }
 
     /// Writes the registration status to the state file, and sends the status to all receivers.

@@ -1,0 +1,37 @@
+//! Runs the controllers and their API client without a thread or a TCP connection.
+//!
+//! This module is only for this project's tests. Tokio's paused clock waits for neither, so a test
+//! would otherwise see timeouts while the work is still under way.
+
+use csi_identity::Monitor;
+use kube::{Client, Config};
+
+pub use crate::api::client::Dialer;
+use crate::api::client::{ApiServer, FEW_CONCURRENT_REQUESTS};
+use crate::controller_thread::prepare_without_thread;
+use crate::{Controllers, Options, Settings, StartError};
+
+/// Creates a client like [`connect`](crate::connect), which gets its connections from `dialer`.
+///
+/// # Errors
+///
+/// Fails like [`connect`](crate::connect).
+pub fn connect(config: Config, dialer: Dialer) -> kube::Result<Client> {
+    ApiServer::new(config, Some(dialer))?.new_client(FEW_CONCURRENT_REQUESTS, None)
+}
+
+/// Returns a handle to the controllers, and the future that runs them until the handle stops them.
+/// The connections to the API server come from `dialer`.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other.
+pub fn controllers(
+    monitor: Monitor,
+    plugin: csi_identity::Options,
+    options: Options,
+    settings: Settings,
+    dialer: Dialer,
+) -> Result<(Controllers, impl Future<Output = Result<(), StartError>>), StartError> {
+    prepare_without_thread(monitor, plugin, options, settings, Some(dialer))
+}
