@@ -219,7 +219,6 @@ async fn the_leader_exports_metrics_for_its_leader_election_status_and_its_proce
 async fn a_metric_shows_the_controllers_as_paused_if_the_driver_never_responds_on_its_socket() {
     let mut cluster = TestCluster::start().await;
     let socket = cluster.plugin_options.endpoint.path();
-    eventually("the socket exists", || socket.exists()).await;
     std::fs::remove_file(socket).unwrap();
     let _unresponsive_listener = tokio::net::UnixListener::bind(socket).unwrap();
     cluster.settings.timeout = Some(Duration::from_secs(300));

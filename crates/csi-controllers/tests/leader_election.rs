@@ -67,12 +67,12 @@ fn create_volume_calls(replicas: [&TestCluster; 2]) -> [usize; 2] {
 /// Replaces the driver of a replica with a new driver that can clone volumes.
 async fn restart_driver_with_cloning(replica: &mut TestCluster) {
     let socket = replica.plugin_options.endpoint.path().to_owned();
-    eventually("the driver has started", || socket.exists()).await;
     // Replacing the sender drops the old sender, which stops the driver.
     replica.stop_driver = oneshot::channel().0;
     eventually("the driver has stopped", || !socket.exists()).await;
     (replica.driver, replica.stop_driver) =
         FakeDriver::start(&socket, &[ControllerCapability::CloneVolume]);
+    eventually("the driver has started", || socket.exists()).await;
 }
 
 /// Creates a PVC, and waits until the PVC is bound.

@@ -107,6 +107,8 @@ impl TestCluster {
         let api = FakeApiServer::new();
         let socket = directory.path().join("csi.sock");
         let (driver, stop_driver) = FakeDriver::start(&socket, capabilities);
+        // A driver that starts after the controllers counts as recovered, which ends all backoffs.
+        eventually("the driver listens", || socket.exists()).await;
         let endpoint = Endpoint::from_path(&socket).unwrap();
         let plugin_options = csi_identity::Options { endpoint, ..Default::default() };
         let controllers = vec![Controller::Provisioner];
