@@ -200,8 +200,7 @@ pub async fn run(
 
 /// Runs the controllers in the caller's task, until the future is dropped.
 ///
-/// This function exists for tests, which drop the future to simulate a crash. A driver calls
-/// [`Args::serve`](crate::Args::serve) instead.
+/// A driver calls [`Args::serve`](crate::Args::serve) instead.
 ///
 /// # Errors
 ///

@@ -5,7 +5,7 @@
 //! reconcile each object, and call the driver through the [`driver_client`].
 
 pub(crate) mod call_tracking;
-mod clock;
+pub(crate) mod clock;
 pub(crate) mod context;
 pub(crate) mod driver_client;
 pub(crate) mod driver_watch;

@@ -1,7 +1,7 @@
 //! Runs the controllers and their API client without a thread or a TCP connection.
 //!
-//! This module is only for this project's tests. Tokio's paused clock waits for neither, so a test
-//! would otherwise see timeouts while the work is still under way.
+//! This module is only for this project's tests, and can change in any release. Tokio's paused
+//! clock waits neither for threads nor for TCP, so a test would otherwise see false timeouts.
 
 use csi_identity::Monitor;
 use kube::{Client, Config};
@@ -9,6 +9,7 @@ use kube::{Client, Config};
 pub use crate::api::client::Dialer;
 use crate::api::client::{ApiServer, FEW_CONCURRENT_REQUESTS};
 use crate::controller_thread::prepare_without_thread;
+pub use crate::runtime::clock::now;
 use crate::{Controllers, Options, Settings, StartError};
 
 /// Creates a client like [`connect`](crate::connect), which gets its connections from `dialer`.

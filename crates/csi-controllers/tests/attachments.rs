@@ -19,7 +19,7 @@ async fn an_attach_is_read_only_if_the_pv_asks_and_the_driver_supports_that() {
     {
         let mut cluster = start_with_attachment().await;
         if is_supported {
-            cluster.replace_driver(DRIVER_NAME, &[PublishUnpublishVolume, PublishReadonly]);
+            cluster.replace_driver(DRIVER_NAME, &[PublishUnpublishVolume, PublishReadonly]).await;
         }
         let patch = json!({"spec": {"csi": {"readOnly": is_requested}}});
         cluster.api.patch("persistentvolumes", "data", &patch);

@@ -1,9 +1,7 @@
 //! Tests the checks before and after DeleteVolume, and the provisioner's finalizer and labels on PVs.
 
-use std::time::Duration;
-
 use csi_controllers::Controller::Provisioner;
-use k8s_openapi::jiff::Timestamp;
+use csi_controllers::test_support;
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -84,8 +82,7 @@ async fn a_pv_that_is_replaced_during_delete_volume_stays() {
 async fn a_local_volume_that_is_still_mounted_at_its_release_causes_no_warning() {
     let cluster = TestCluster::start().await;
     put_released_pv(&cluster, "data");
-    // The grace period uses the real clock. A later time leaves a margin for a busy machine.
-    let released_at = (Timestamp::now() + Duration::from_secs(9)).to_string();
+    let released_at = test_support::now();
     cluster.api.patch(PVS, "data", &json!({"status": {"lastPhaseTransitionTime": released_at}}));
     let errors = [Status::failed_precondition("cannot delete"), Status::internal("cannot delete")];
     cluster.driver.fail_next_calls(errors);

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, Bytes};
@@ -26,6 +27,7 @@ use serde_json::{Value, json};
 use tokio::io::duplex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::captured_log;
 use crate::fault_ledger::FaultLedger;
@@ -57,8 +59,9 @@ struct ApiServerState {
     /// A counter that a test increments to end all open watches of the fake API server. A watch
     /// ends when the counter differs from its value at the start of the watch.
     watch_epoch: u64,
-    /// The resource version up to which a watch has sent all changes, by resource.
-    sent_versions: HashMap<String, usize>,
+    /// The resource of each watch, and the resource version up to which the watch has sent all
+    /// changes. The channel closes when the watch ends.
+    sent_versions: Vec<(String, watch::Receiver<usize>)>,
     faults: Vec<InjectedFault>,
     /// The resource, such as `persistentvolumes`, whose watches a test has stalled, if any. These
     /// watches stay open, but send no changes after the resource version `stalled_at_version`.
@@ -116,6 +119,7 @@ pub(crate) struct InjectedFault {
     /// The HTTP status code to return.
     pub(crate) status: u16,
     /// The number of matching requests that the fake API server will still fail with this error.
+    /// All of them must arrive, unless the number is `usize::MAX`.
     pub(crate) times: usize,
     /// Whether the fake API server carries out the request before it returns the error, which
     /// simulates a lost response.
@@ -196,12 +200,17 @@ impl FakeApiServer {
         url
     }
 
-    /// Returns whether a watch of a resource has sent all changes that the test does not hold back.
+    /// Returns whether a resource has open watches, and they have sent all changes that the test
+    /// does not hold back.
     pub(crate) fn has_sent_changes(&self, plural: &str) -> bool {
         let state = self.lock();
         let is_stalled = state.stalled_resource == Some(plural);
         let latest = if is_stalled { state.stalled_at_version } else { state.log.len() };
-        state.sent_versions.get(plural).is_some_and(|sent| *sent >= latest)
+        let open_watches = state
+            .sent_versions
+            .iter()
+            .filter(|(resource, sent)| resource == plural && sent.has_changed().is_ok());
+        open_watches.map(|(_, sent)| *sent.borrow()).min() >= Some(latest)
     }
 
     /// Returns a channel that is marked as changed after each write to an object.
@@ -439,10 +448,17 @@ impl FakeApiServer {
         self.state.lock().unwrap()
     }
 
-    /// Returns the streaming response of a watch, which sends changes until the test ends all
-    /// watches. A watch from version 0 first sends all existing objects and a bookmark, which marks
-    /// the end of the list if `is_list` is true.
-    fn watch(&self, plural: &str, selector: &str, from_version: usize, is_list: bool) -> Response {
+    /// Returns the streaming response of a watch, which sends changes until its timeout, or until
+    /// the test ends all watches. A watch from version 0 first sends all existing objects and a
+    /// bookmark, which marks the end of the list if `is_list` is true.
+    fn watch(
+        &self,
+        plural: &str,
+        selector: &str,
+        from_version: usize,
+        is_list: bool,
+        timeout: Duration,
+    ) -> Response {
         let plural = plural.to_owned();
         let selector = selector.to_owned();
         let epoch = self.lock().watch_epoch;
@@ -468,10 +484,13 @@ impl FakeApiServer {
         }
         let initial_lines = stream::iter(initial_events).map(|event| Ok(format!("{event}\n")));
 
+        let sent_version = watch::Sender::new(0);
+        self.lock().sent_versions.push((plural.clone(), sent_version.subscribe()));
         let start = (self.clone(), self.changed.subscribe(), version);
         let later_lines = stream::unfold(start, move |(server, mut changed, mut version)| {
             let plural = plural.clone();
             let selector = selector.clone();
+            let sent_version = sent_version.clone();
             async move {
                 loop {
                     changed.mark_unchanged();
@@ -481,7 +500,7 @@ impl FakeApiServer {
                             return Some((line, (server, changed, version)));
                         }
                         WatchStep::Wait => {
-                            server.lock().sent_versions.insert(plural.clone(), version);
+                            sent_version.send_replace(version);
                             changed.changed().await.ok()?;
                         }
                         WatchStep::End => return None,
@@ -489,7 +508,8 @@ impl FakeApiServer {
                 }
             }
         });
-        Body::from_stream(initial_lines.chain(later_lines)).into_response()
+        Body::from_stream(initial_lines.chain(later_lines.take_until(sleep(timeout))))
+            .into_response()
     }
 
     /// Decides whether an open watch sends an event, waits or ends. `version` is the resource
@@ -542,8 +562,10 @@ impl ApiServerState {
     fn take_injected_fault(&mut self, request: &str, ledger: &FaultLedger) -> Option<RequestFault> {
         let fault =
             self.faults.iter_mut().find(|fault| fault.request == request && fault.times > 0)?;
+        if matches!(fault.times, 1 | usize::MAX) {
+            ledger.record(&fault.name());
+        }
         fault.times -= 1;
-        ledger.record(&fault.name());
         Some(RequestFault { status: fault.status, applies_request: fault.applies_request })
     }
 
@@ -702,7 +724,8 @@ async fn handle_request(
             server.ledger.record("no streamed lists");
             is_list = false;
         }
-        return server.watch(plural, &selector, from_version, is_list);
+        let timeout = Duration::from_secs(query["timeoutSeconds"].parse().unwrap());
+        return server.watch(plural, &selector, from_version, is_list, timeout);
     }
 
     let stored = path.name.and_then(|name| server.get(plural, name));

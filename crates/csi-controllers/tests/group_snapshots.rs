@@ -129,13 +129,7 @@ async fn a_group_snapshot_is_created_even_if_querying_the_drivers_capabilities_f
 async fn if_the_driver_lacks_list_snapshots_a_snapshot_in_a_group_becomes_ready_only_with_its_group()
  {
     let mut cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
-    let socket = cluster.directory.path().join("simple.sock");
-    (cluster.driver, cluster.stop_driver) = fake_driver::FakeDriver::start_with_name(
-        fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS,
-        &socket,
-        &[],
-    );
-    cluster.plugin_options.endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
+    cluster.replace_driver(fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS, &[]).await;
     let spec = json!({"driver": fake_driver::DRIVER_WITHOUT_LIST_SNAPSHOTS});
     let group_handle_field = "volumeGroupSnapshotHandle";
     cluster.api.patch(
@@ -189,7 +183,7 @@ async fn a_group_that_has_lost_a_member_does_not_become_ready() {
 async fn a_driver_without_group_snapshots_causes_a_clear_error() {
     let name = fake_driver::DRIVER_WITHOUT_PROVISIONING;
     let mut cluster = start_with_group_snapshot(json!({"volumeHandles": ["a"]})).await;
-    cluster.replace_driver(name, &[]);
+    cluster.replace_driver(name, &[]).await;
     cluster.api.patch(CONTENTS, "monday", &json!({"spec": {"driver": name}}));
     cluster.run_controllers();
     cluster.wait_for_event("GroupSnapshotCreationFailed", "does not support group snapshots").await;

@@ -12,7 +12,7 @@ use crate::{TestCluster, eventually, shared_volumes};
 async fn start_with_in_tree_pvc(driver: &str, plugin: &str) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Provisioner).await;
     cluster.options.controllers.extend([Attacher, Resizer]);
-    cluster.replace_driver(driver, &[ExpandVolume, PublishUnpublishVolume]);
+    cluster.replace_driver(driver, &[ExpandVolume, PublishUnpublishVolume]).await;
     let zone = "topology.ebs.csi.aws.com/zone";
     cluster.api.patch("nodes", "node-1", &json!({"metadata": {"labels": {zone: "eu-west-1a"}}}));
     let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [zone]}]);

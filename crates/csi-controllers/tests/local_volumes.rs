@@ -1,6 +1,9 @@
 //! Tests the provisioner of local volumes in a cluster with more than one node.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
@@ -178,8 +181,13 @@ async fn a_node_without_space_for_a_pvc_emits_no_warning_if_another_node_already
         &json!({"metadata": {"annotations": annotations}}),
     );
     cluster.run_controllers();
-    eventually("the capacity is checked twice", || cluster.driver.call_count("GetCapacity") >= 2)
-        .await;
+    // On average, the provisioner checks the other node every 20 minutes.
+    let other_node_is_checked = async {
+        while !cluster.api.single_object_requests().concat().contains("/nodes/node-2") {
+            sleep(Duration::from_secs(30)).await;
+        }
+    };
+    timeout(Duration::from_hours(12), other_node_is_checked).await.unwrap();
     cluster.create_pvc("data", &[]);
     cluster.wait_for_event("ProvisioningSucceeded", "volume").await;
     cluster.let_controllers_react_to("persistentvolumeclaims").await;
@@ -228,5 +236,6 @@ async fn a_pvc_gets_an_event_with_the_drivers_explanation_if_no_node_has_capacit
     cluster.run_controllers();
     let expected = "no node has capacity for StorageClass fast; on node node-1: no such pool";
     cluster.wait_for_event("ProvisioningFailed", expected).await;
+    cluster.let_controllers_react_to("csistoragecapacities").await;
     assert_eq!(cluster.event_messages("ProvisioningFailed").len(), 1);
 }

@@ -4,15 +4,16 @@
 //! controllers, and then waits with `eventually` until the expected state appears.
 //!
 //! The tests run with `start_paused = true`, so the clock advances only when no task can continue.
-//! After each sleep, the controllers have therefore done all that they can do, on any machine. That
-//! holds only for work that Tokio can see:
+//! After a sleep, the controllers have therefore done all work that was due earlier, on any
+//! machine. That holds only for work that Tokio can see:
 //!
 //! - The controllers and both fakes run on the test's thread.
 //! - The connections to the API server are in memory.
-//! - The driver has a Unix socket, whose data is readable as soon as `write` returns.
+//! - The driver has a Unix socket, whose data is readable as soon as `write` returns. Tokio 1.54.1
+//!   does not advance the clock while a readable socket wakes a task, but 1.53 did.
 //!
-//! A test with TCP or a child process calls `hold_clock`. A test with a thread uses the real clock,
-//! and only waits for events.
+//! A test with TCP, a child process or a thread calls `hold_clock`, or uses the real clock and only
+//! waits for events.
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 #![allow(clippy::disallowed_types, reason = "users of `connect` have the Api of kube")]
@@ -143,16 +144,22 @@ impl TestCluster {
     }
 
     /// Replaces the fake driver with a driver that has this name and these additional capabilities.
-    fn replace_driver(&mut self, name: &str, capabilities: &[ControllerCapability]) {
+    async fn replace_driver(&mut self, name: &str, capabilities: &[ControllerCapability]) {
         let socket = self.directory.path().join("other.sock");
         (self.driver, self.stop_driver) = FakeDriver::start_with_name(name, &socket, capabilities);
+        eventually("the driver listens", || socket.exists()).await;
         self.plugin_options.endpoint = Endpoint::from_path(&socket).unwrap();
     }
 
     /// Configures the controllers for the volumes of all nodes, instead of the local volumes of one.
     fn manage_all_nodes(&mut self) {
         self.options.state_dir = None;
-        self.options.cluster = Some(ClusterOptions { strict_topology: true, ..Default::default() });
+        self.options.cluster = Some(ClusterOptions {
+            strict_topology: true,
+            // The namespace would otherwise come from the environment.
+            leader_election_namespace: Some("default".to_owned()),
+            ..Default::default()
+        });
     }
 
     /// Replaces the controllers' settings with the settings from these space-separated command-line
@@ -418,4 +425,16 @@ async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
         }
     };
     timeout(TEST_TIMEOUT, check).await.unwrap_or_else(|_| panic!("not in time: {description}"));
+}
+
+/// Guards the assumption of all other tests against a change in Tokio.
+#[tokio::test(start_paused = true)]
+async fn calls_to_the_driver_and_the_api_server_take_no_time_on_the_paused_clock() {
+    let cluster = shared_volumes::start_with_attachment().await;
+    cluster.run_controllers();
+    cluster.let_controllers_react_to("volumeattachments").await;
+    cluster.api.delete("volumeattachments", "a");
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(cluster.driver.unpublish_calls().len(), 1);
+    assert!(cluster.api.list("volumeattachments").is_empty());
 }

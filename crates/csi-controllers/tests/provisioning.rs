@@ -477,7 +477,7 @@ async fn if_the_storage_class_is_replaced_after_a_lost_create_volume_response_th
 async fn a_driver_without_create_delete_volume_gets_neither_call() {
     let mut cluster = TestCluster::start().await;
     let name = crate::fake_driver::DRIVER_WITHOUT_PROVISIONING;
-    cluster.replace_driver(name, &[]);
+    cluster.replace_driver(name, &[]).await;
     cluster.api.patch("storageclasses", "disk", &json!({"provisioner": name}));
     cluster.create_pvc("new", &[]);
     let annotations = json!({"volume.kubernetes.io/storage-provisioner": name});

@@ -111,8 +111,7 @@ async fn delete_volume_is_not_retried_before_the_backoff_ends_after_a_failed_pre
     cluster.create_pvc("data", &[]);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
     let name = cluster.pvc("data")["spec"]["volumeName"].take();
-    let status =
-        json!({"lastPhaseTransitionTime": k8s_openapi::jiff::Timestamp::now().to_string()});
+    let status = json!({"lastPhaseTransitionTime": csi_controllers::test_support::now()});
     cluster.api.patch("persistentvolumes", name.as_str().unwrap(), &json!({"status": status}));
     cluster.driver.fail_next_calls(repeat_n(Status::failed_precondition("cannot delete"), 100));
     cluster.delete_pvc("data");

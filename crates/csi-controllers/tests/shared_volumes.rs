@@ -147,6 +147,7 @@ async fn at_startup_the_provisioner_removes_its_leftover_finalizers_from_unused_
     })
     .await;
     cluster.wait_for_event("CloningProtection", "Waiting").await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
     for plural in ["persistentvolumeclaims", "volumesnapshots"] {
         for name in ["needed", "foreign"] {
             assert!(cluster.api.get(plural, name).is_some(), "{plural} {name}");
@@ -183,6 +184,12 @@ async fn the_attacher_caches_a_csi_node_id_for_concurrent_attaches_but_soon_noti
     cluster.set_flags("--worker-threads=20");
     let spec = attachment(&cluster)["spec"].take();
     let add_attachment = |name: &str| {
+        let csi = json!({"driver": DRIVER_NAME, "volumeHandle": name});
+        cluster
+            .api
+            .put("persistentvolumes", json!({"metadata": {"name": name}, "spec": {"csi": csi}}));
+        let mut spec = spec.clone();
+        spec["source"]["persistentVolumeName"] = json!(name);
         cluster.api.put("volumeattachments", json!({"metadata": {"name": name}, "spec": spec}));
     };
     for number in 0..20 {
@@ -194,7 +201,7 @@ async fn the_attacher_caches_a_csi_node_id_for_concurrent_attaches_but_soon_noti
         attachments().iter().all(|object| object["status"]["attached"] == true)
     })
     .await;
-    assert!((1..15).contains(&cluster.api.request_count("GET csinodes")));
+    assert_eq!(cluster.api.request_count("GET csinodes"), 1);
 
     let drivers = json!([{"name": DRIVER_NAME, "nodeID": "new"}]);
     cluster.api.patch("csinodes", "node-1", &json!({"spec": {"drivers": drivers}}));

@@ -219,6 +219,8 @@ async fn a_node_does_not_label_a_snapshot_as_its_own_if_the_pv_of_the_source_vol
     let is_ready = || cluster.api.get(CONTENTS, "second").unwrap()["status"]["readyToUse"] == true;
     eventually("the later snapshot is ready", is_ready).await;
     cluster.let_controllers_react_to(CONTENTS).await;
+    // The node checks an unlabelled VolumeSnapshotContent again within this time.
+    tokio::time::sleep(std::time::Duration::from_secs(80)).await;
     assert!(!is_adopted("gone"));
 }
 
@@ -253,6 +255,8 @@ async fn the_snapshotter_stops_retrying_until_a_user_edit_if_a_repeated_create_s
     cluster.run_controllers();
     cluster.wait_for_event("SnapshotCreationFailed", "snapshot lost, got id of snapshot-1").await;
     assert_eq!(content(&cluster)["status"]["readyToUse"], false);
+    cluster.let_controllers_react_to(CONTENTS).await;
+    assert_eq!(cluster.driver.call_count("CreateSnapshot"), 1);
     cluster.api.patch(CONTENTS, "monday", &json!({"metadata": {"labels": {"retry": "1"}}}));
     eventually("CreateSnapshot is retried", || cluster.driver.call_count("CreateSnapshot") > 1)
         .await;
@@ -348,7 +352,7 @@ async fn a_driver_without_snapshots_causes_a_clear_error() {
     let name = fake_driver::DRIVER_WITHOUT_PROVISIONING;
     let mut cluster = start_snapshotter(|content| content["spec"]["driver"] = json!(name)).await;
     cluster.manage_all_nodes();
-    cluster.replace_driver(name, &[]);
+    cluster.replace_driver(name, &[]).await;
     cluster.run_controllers();
     cluster.wait_for_event("SnapshotCreationFailed", "does not support snapshots").await;
 }

@@ -24,10 +24,9 @@ async fn hanging_requests_to_create_pvs_block_neither_attaching_volumes_nor_emit
     eventually("the writes hang", || cluster.api.request_count("POST persistentvolumes") >= 16)
         .await;
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
-    eventually("the volume is attached", || attachment(&cluster)["status"]["attached"] == true)
-        .await;
-    eventually("all PVCs have an event", || cluster.event_messages("Provisioning").len() == 40)
-        .await;
+    cluster.let_controllers_react_to("volumeattachments").await;
+    assert_eq!(attachment(&cluster)["status"]["attached"], true);
+    assert_eq!(cluster.event_messages("Provisioning").len(), 40);
 }
 
 #[tokio::test(start_paused = true)]

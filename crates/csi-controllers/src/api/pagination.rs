@@ -75,6 +75,11 @@ pub(crate) async fn any_object<K: ApiObject>(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use hyper::server::conn::http1;
+    use hyper_util::rt::TokioIo;
+    use hyper_util::service::TowerToHyperService;
     use k8s_openapi::api::core::v1::PersistentVolume;
     use kube::Client;
     use kube::client::Body;
@@ -83,17 +88,21 @@ mod tests {
     use super::*;
     use crate::api::client::{ApiServer, RateLimiter};
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_the_first_page_of_a_list_counts_for_the_rate_limit() {
         let router = axum::Router::new().fallback(async |uri: http::Uri| {
             let token = if uri.to_string().contains("continue=") { "" } else { "x" };
             axum::Json(json!({"metadata": {"continue": token}, "items": [{"metadata": {}}]}))
         });
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
-        tokio::spawn(async { axum::serve(listener, router).await });
+        let dialer = Arc::new(move || {
+            let (client, server) = tokio::io::duplex(1024);
+            let service = TowerToHyperService::new(router.clone());
+            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(server), service));
+            client
+        });
+        let url = "http://localhost:0".parse().unwrap();
         let one_per_hour = RateLimiter::new(Some(1.0 / 3600.0), std::num::NonZeroU32::MIN);
-        let server = ApiServer::new(kube::Config::new(url), None).unwrap();
+        let server = ApiServer::new(kube::Config::new(url), Some(dialer)).unwrap();
         let pvs = Api::<PersistentVolume>::all(server.new_client(1, one_per_hour).unwrap());
         let mut object_count = 0;
         let list = for_each_object(&pvs, ListParams::default(), |_| object_count += 1);

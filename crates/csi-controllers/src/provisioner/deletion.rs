@@ -32,10 +32,10 @@ use crate::api::metadata::merge_finalizer;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::well_known_names::{DELETION_SECRET_ANNOTATIONS, PROVISIONER_FINALIZER};
-use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
+use crate::runtime::{call_tracking, clock};
 use crate::volumes::attached_pvs::AttachedPvs;
 use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::csi_conversion;
@@ -277,7 +277,7 @@ impl DeletionReconciler {
         if let Err(error) = result {
             if error.grpc_code() == Some(Code::FailedPrecondition)
                 && driver.local_node().is_some()
-                && was_just_released(pv, Timestamp::now())
+                && was_just_released(pv, clock::now())
             {
                 return Err(ReconcileError::Pending("the volume may still be mounted"));
             }

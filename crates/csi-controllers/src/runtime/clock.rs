@@ -1,10 +1,13 @@
-//! Provides the time of day for reports that also measure how long a problem has lasted.
+//! Provides the time of day for code that also measures how long something has lasted.
 
 use k8s_openapi::jiff::Timestamp;
 
-/// Returns the current time, including the time that a paused Tokio clock has skipped. Without a
-/// paused clock, the result equals [`Timestamp::now`].
-pub(crate) fn now() -> Timestamp {
+/// Returns the current time, which follows a paused Tokio clock. Without a paused clock, the result
+/// equals [`Timestamp::now`].
+pub fn now() -> Timestamp {
     let tokio_now = tokio::time::Instant::now().into_std();
-    Timestamp::now() + tokio_now.saturating_duration_since(std::time::Instant::now())
+    let real_now = std::time::Instant::now();
+    let ahead = tokio_now.saturating_duration_since(real_now);
+    let behind = real_now.saturating_duration_since(tokio_now);
+    Timestamp::now() + ahead - behind
 }
