@@ -36,6 +36,10 @@ use self::reports::{ReportFormat, ReportOutput, ReportWriter, VerifyResults};
 use self::selection::RuleSelection;
 use self::volumes::VolumeFlags;
 
+/// The bytes that the socket of `--command` may add to the path of the temporary directory. The
+/// number includes a margin for drivers that first bind their socket under a longer name.
+const TEMPORARY_SOCKET_LEN: usize = 50;
+
 /// Check a driver or its manifests against the rules of CSI and Kubernetes
 ///
 /// A rule is a MUST if the specification demands it, BREAKS if a caller of the driver needs it, and
@@ -270,10 +274,16 @@ impl VerifyCommand {
             self.evaluate_basic_rules(None, inputs, basic)?;
             return Ok(basic.results());
         }
-        let directory = tempfile::tempdir()?;
+        let directory;
         let endpoint = match &self.endpoint {
             Some(endpoint) => endpoint.clone(),
-            None => Endpoint::from_path(directory.path().join("csi.sock"))?,
+            None => {
+                let parent = grpc_socket::temp_dir(TEMPORARY_SOCKET_LEN);
+                directory = tempfile::tempdir_in(&parent).with_context(|| {
+                    format!("expected a writable TMPDIR, got {}", parent.display())
+                })?;
+                Endpoint::from_path(directory.path().join("csi.sock"))?
+            }
         };
         basic.report.plugin = endpoint.path().display().to_string();
         let mut signals = StopSignals::new()?;

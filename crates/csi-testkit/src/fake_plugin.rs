@@ -66,7 +66,7 @@ pub enum Fault {
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> std::io::Result<()> {
-/// # let directory = tempfile::tempdir()?;
+/// # let directory = tempfile::tempdir_in(grpc_socket::temp_dir(100))?;
 /// # let socket = directory.path().join("csi.sock");
 /// # let endpoint = csi_identity::Endpoint::from_path(socket).unwrap();
 /// let plugin = FakePlugin::start(&endpoint, &[Fault::NotReady])?;

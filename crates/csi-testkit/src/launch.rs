@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::temporary::in_tmpdir;
+
 /// The settings for starting a driver from a shell command.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -72,7 +74,8 @@ impl DriverLog {
     /// Fails if the directory for temporary files cannot be written.
     pub fn temporary() -> io::Result<Self> {
         let mut builder = tempfile::Builder::new();
-        let created = builder.prefix("csi-driver-").suffix(".log").append(true).tempfile()?;
+        builder.prefix("csi-driver-").suffix(".log").append(true);
+        let created = in_tmpdir(|parent| builder.tempfile_in(parent))?;
         let (file, path) = created.keep()?;
         Ok(Self(Arc::new(LogFile { path, file, is_kept: false.into() })))
     }

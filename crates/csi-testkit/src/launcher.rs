@@ -10,7 +10,7 @@ use std::{fs, io};
 use csi_identity::Endpoint;
 use tempfile::TempDir;
 
-use crate::{DriverLog, Launch, home};
+use crate::{DriverLog, Launch, home, temporary};
 
 /// The command that runs a program in its own mount namespace.
 const MOUNT_NAMESPACE_WRAPPER: &str = "unshare --mount --propagation=slave";
@@ -78,7 +78,7 @@ impl Launcher {
         let log = launch.log_or_temporary()?;
         let homes = match isolation {
             Isolation::None => None,
-            Isolation::Files | Isolation::Container => Some(tempfile::tempdir()?),
+            Isolation::Files | Isolation::Container => Some(temporary::directory()?),
         };
         Ok(Self { log, sockets, script, wrapper, controller: controller.cloned(), homes })
     }

@@ -86,6 +86,7 @@ mod launch;
 mod launcher;
 mod node;
 pub mod observation;
+mod temporary;
 pub mod verify;
 
 #[doc(hidden)]

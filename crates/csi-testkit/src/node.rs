@@ -8,6 +8,11 @@ use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::kubelet::{self, Event, EventKind, Kubelet};
+use crate::temporary;
+
+/// The length of the longest socket path inside a node's directory. A driver's name has at most 63
+/// bytes.
+const LONGEST_SOCKET_LEN: usize = "/plugins_registry/".len() + 63 + "-reg.sock".len();
 
 /// How long a test waits for the kubelet to register or deregister a driver.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +26,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts the latest kubelet in a new temporary directory.
+    /// Starts the latest kubelet in a new temporary directory. The directory is in `/tmp` if the
+    /// path of `TMPDIR` could be too long for a socket.
     ///
     /// # Errors
     ///
@@ -36,7 +42,7 @@ impl Node {
     ///
     /// Fails if the directory cannot be created or watched.
     pub async fn start_with(change: impl FnOnce(&mut kubelet::Options)) -> io::Result<Self> {
-        let directory = tempfile::tempdir()?;
+        let directory = temporary::socket_directory(LONGEST_SOCKET_LEN)?;
         let mut options = kubelet::Options::new(directory.path());
         // A real kubelet checks for sockets once a second. Tests should not have to wait that long.
         options.interval = Duration::from_millis(20);

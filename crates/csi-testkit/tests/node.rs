@@ -17,6 +17,14 @@ async fn a_running_driver_registers_again_after_a_kubelet_restart_and_a_stopped_
     node.deregistered("disk.acme.io").await.unwrap();
 }
 
+#[tokio::test]
+async fn a_driver_with_the_longest_valid_name_is_registered() {
+    let node = Node::start().await.unwrap();
+    let name = "a".repeat(63);
+    tokio::spawn(Plugin::new(&name, "1.0.0").unwrap().run(node.options(&name)));
+    node.registered(&name).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_timeout_error_of_waiting_for_driver_registration_shows_the_last_kubelet_event() {
     let node = Node::start().await.unwrap();
