@@ -2,16 +2,17 @@
 
 use std::fs::remove_file;
 use std::io::Write;
+use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use csi_identity::{Check, Client, Plugin};
 use csi_testkit::Node;
 use csi_testkit::kubelet::{Event, Fault};
 use humantime::format_rfc3339_millis;
 use serde_json::json;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
@@ -20,7 +21,7 @@ use crate::output::{OutputFormat, format_for_terminal};
 const DRIVER_NAME: &str = "disk.acme.io";
 
 /// The timeout for each wait in the demo. The whole demo normally takes about 2 seconds.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Show a CSI driver and a kubelet at work
 ///
@@ -35,13 +36,7 @@ pub(crate) struct DemoCommand {
 impl DemoCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let node = Node::start().await?;
-        let mut printer = DemoPrinter {
-            out,
-            format: self.output,
-            events: node.kubelet().events(),
-            handled_events: 0,
-            shows_calls: true,
-        };
+        let mut printer = DemoPrinter::new(out, self.output, &node);
         match run_steps(&node, &mut printer).await {
             Ok(()) => Ok(ExitCode::SUCCESS),
             Err(error) => {
@@ -61,12 +56,36 @@ async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result
     printer.print_step(
         "A driver starts. Its backend is still down, so Probe reports that it is not ready.",
     )?;
-    let address = TcpListener::bind("127.0.0.1:0").await?.local_addr()?;
+    // This socket never listens. It keeps other processes from getting the backend's port.
+    let reservation = TcpSocket::new_v4()?;
+    reservation.set_reuseaddr(true)?;
+    reservation.bind(([127, 0, 0, 1], 0).into()).context("cannot bind a port on 127.0.0.1")?;
+    let address = reservation.local_addr()?;
     let check = Check::tcp(&address.to_string())?.interval(Duration::from_millis(50));
     let plugin = Plugin::new(DRIVER_NAME, env!("CARGO_PKG_VERSION"))?.check("backend", check);
     let (stop, stopped) = oneshot::channel::<()>();
-    let driver_task =
+    let mut driver_task =
         tokio::spawn(plugin.run_until(node.options(DRIVER_NAME), async { _ = stopped.await }));
+    tokio::select! {
+        result = run_steps_with_driver(node, address, printer) => result?,
+        result = &mut driver_task => {
+            result?.context("the driver failed")?;
+            bail!("the driver stopped before the end of the demo");
+        }
+    }
+
+    printer.print_step("The driver stops. The kubelet deregisters it.")?;
+    drop(stop);
+    driver_task.await?.context("the driver failed")?;
+    printer.print_events_until("deregistered").await
+}
+
+/// Runs the steps of the demo during which the driver runs. The driver's backend is at `address`.
+async fn run_steps_with_driver(
+    node: &Node,
+    address: SocketAddr,
+    printer: &mut DemoPrinter<'_>,
+) -> anyhow::Result<()> {
     let client = Client::new(node.endpoint(DRIVER_NAME), STEP_TIMEOUT);
     printer.probe_until(&client, "not ready").await?;
 
@@ -92,11 +111,6 @@ async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result
     node.kubelet().restart();
     printer.print_events_until("refused").await?;
     printer.print_events_until("registered").await?;
-
-    printer.print_step("The driver stops. The kubelet deregisters it.")?;
-    drop(stop);
-    printer.print_events_until("deregistered").await?;
-    driver_task.await??;
     Ok(())
 }
 
@@ -112,7 +126,11 @@ struct DemoPrinter<'a> {
     shows_calls: bool,
 }
 
-impl DemoPrinter<'_> {
+impl<'a> DemoPrinter<'a> {
+    fn new(out: &'a mut dyn Write, format: OutputFormat, node: &Node) -> Self {
+        Self { out, format, events: node.kubelet().events(), handled_events: 0, shows_calls: true }
+    }
+
     /// Prints the sentence that introduces the next step of the demo.
     fn print_step(&mut self, text: &str) -> anyhow::Result<()> {
         let blank_line = if self.handled_events == 0 { "" } else { "\n" };
@@ -128,22 +146,23 @@ impl DemoPrinter<'_> {
     /// Calls Probe repeatedly until the description of the result starts with `expected`, such as
     /// "ready" or "not ready". Then prints that description.
     async fn probe_until(&mut self, client: &Client, expected: &str) -> anyhow::Result<()> {
+        let mut state = "no response".to_owned();
         let expected_state = async {
             loop {
-                let state = match client.probe().await {
+                state = match client.probe().await {
                     Ok(Some(false)) => "not ready yet".to_owned(),
                     Ok(_) => "ready".to_owned(),
                     Err(error) => error.to_string(),
                 };
                 if state.starts_with(expected) {
-                    return state;
+                    return;
                 }
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        let state = timeout(STEP_TIMEOUT, expected_state)
-            .await
-            .with_context(|| format!("Probe did not return {expected:?} in time"))?;
+        timeout(STEP_TIMEOUT, expected_state).await.with_context(|| {
+            format!("Probe did not return {expected:?} in time; last result: {state}")
+        })?;
         let time = format_rfc3339_millis(SystemTime::now()).to_string();
         match self.format {
             OutputFormat::Text => {
@@ -190,12 +209,31 @@ impl DemoPrinter<'_> {
     /// Waits for the next event of the simulated kubelet. `awaited` is used only in the timeout
     /// error, "the driver was not `awaited` in time".
     async fn next_event(&mut self, awaited: &str) -> anyhow::Result<Event> {
+        let last = self.events.borrow().last().map(Event::to_string).unwrap_or_default();
         let has_new_event = self.events.wait_for(|events| events.len() > self.handled_events);
-        let events = timeout(STEP_TIMEOUT, has_new_event)
-            .await
-            .with_context(|| format!("the driver was not {awaited} in time"))??;
+        let events = timeout(STEP_TIMEOUT, has_new_event).await.with_context(|| {
+            format!("the driver was not {awaited} in time; last event: {last}")
+        })??;
         let event = events[self.handled_events].clone();
         self.handled_events += 1;
         Ok(event)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_demo_names_the_cause_if_its_driver_cannot_start() {
+        let node = Node::start().await.unwrap();
+        std::fs::write(node.endpoint(DRIVER_NAME).path(), "").unwrap();
+        let mut out = Vec::new();
+        let mut printer = DemoPrinter::new(&mut out, OutputFormat::Text, &node);
+        let error = format!("{:#}", run_steps(&node, &mut printer).await.unwrap_err());
+        assert!(
+            error.starts_with("the driver failed") && error.contains("not a socket"),
+            "{error}"
+        );
     }
 }
