@@ -116,15 +116,18 @@ impl BenchCommand {
         let rpcs = self.rpc.rpcs();
         let stats = rpcs.iter().map(|_| CallStats::new()).collect::<Result<Vec<_>, _>>()?;
         let stats = RefCell::new(stats);
-        let measurement_start = Instant::now() + self.warmup;
+        let start = Instant::now();
+        let measurement_start = start + self.warmup;
         let callers = (0..usize::from(self.concurrency)).map(async |caller_index| {
             let client = &clients[caller_index % clients.len()];
+            // Each caller makes its first call, even if a busy machine delays the caller.
+            let mut idle_since = start;
             // The callers start with different RPCs, so that every RPC is in flight all the time.
             for (index, rpc) in rpcs.iter().enumerate().cycle().skip(caller_index % rpcs.len()) {
-                let call_start = Instant::now();
-                if call_start >= measurement_start + self.duration {
+                if idle_since >= measurement_start + self.duration {
                     return;
                 }
+                let call_start = Instant::now();
                 let result = rpc.call(client).await;
                 if call_start >= measurement_start {
                     stats.borrow_mut()[index].record(&result, call_start.elapsed());
@@ -132,6 +135,7 @@ impl BenchCommand {
                 if let Err(CallError::Connect(_) | CallError::Lost(_)) = result {
                     sleep(Duration::from_millis(250)).await;
                 }
+                idle_since = Instant::now();
             }
         });
         tokio::select! {

@@ -28,11 +28,10 @@ use super::{ObserveOptions, Process, Restart, Socket, socket};
 use crate::Launch;
 use crate::launcher::{Isolation, Launcher};
 
-/// How long a driver may take to exit after SIGTERM.
+/// How long a driver may take to exit after SIGTERM, or to stop listening after SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait for a second driver process to take over the first one's socket, or for a
-/// killed driver process to stop listening.
+/// How long to wait for a second driver process to take over the first one's socket.
 const SOCKET_HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay between two checks of the driver's process or socket.
@@ -176,7 +175,7 @@ impl<'a> DriverStarter<'a> {
     async fn start(&self) -> io::Result<Result<(DriverInstance, Duration), String>> {
         let waiting_since = Instant::now();
         for socket in &self.launcher.sockets {
-            while has_server(socket).await && waiting_since.elapsed() < SOCKET_HANDOVER_TIMEOUT {
+            while has_server(socket).await && waiting_since.elapsed() < STOP_TIMEOUT {
                 // The previous instance was killed, but has not terminated yet.
                 sleep(POLL_INTERVAL).await;
             }

@@ -222,11 +222,15 @@ impl Socket {
     }
 
     /// Repeats the Identity calls and NodeGetInfo, to find responses that change or begin to fail.
+    /// Also repeats ControllerGetCapabilities, because one call can be slow on a busy machine.
     async fn repeat_calls(&mut self, client: &mut RecordingClient<'_>) {
         repeat_call(client, &mut self.info, REPEATS).await;
         repeat_call(client, &mut self.capabilities, REPEATS).await;
         repeat_call(client, &mut self.probe, REPEATS).await;
         repeat_call(client, &mut self.node_info, REPEATS / 10).await;
+        if self.controller.first().is_ok() {
+            repeat_call(client, &mut self.controller, REPEATS / 10).await;
+        }
     }
 
     /// Calls GetPluginInfo with the socket's path as `:authority`, once plain and once
@@ -295,11 +299,12 @@ impl Socket {
             }
         }
         let started = Instant::now();
-        while self.probe_after_lost_client.failures().next().is_none()
-            && started.elapsed() < CRASH_WATCH_TIME
-        {
+        while self.probe_after_lost_client.failures().next().is_none() {
             self.probe_after_lost_client.calls.push(probe_on_new_connection(client.target).await);
             sleep(CRASH_WATCH_TIME / 10).await;
+            if started.elapsed() >= CRASH_WATCH_TIME {
+                break;
+            }
         }
     }
 
