@@ -28,8 +28,9 @@ mod sockets;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
-use csi_identity::PluginName;
+use csi_identity::{PluginName, parse_duration};
 
 use self::observations::NodeObservations;
 use crate::output::OutputFormat;
@@ -50,6 +51,9 @@ pub(crate) struct DoctorCommand {
     /// Look for the node's filesystem here [default: /host if it exists, or else /]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
+    /// Wait this long for each socket's response [default: 1s for a registrar, 2s for a driver]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: OutputFormat,
@@ -61,7 +65,7 @@ impl DoctorCommand {
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
         let driver = self.driver.as_ref().map(PluginName::as_str);
         let root = self.root.unwrap_or_else(default_host_root);
-        let observations = observe_node(&root).await?;
+        let observations = observe_node(&root, self.timeout).await?;
         let findings = diagnosis::diagnose(&observations, driver);
         report::write_report(out, self.output, &observations, driver, &findings)?;
         Ok(if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
@@ -76,10 +80,15 @@ fn default_host_root() -> PathBuf {
 
 /// Collects all data for the diagnosis of the node whose filesystem is at `root`. An unreachable
 /// API server is no error; the report lists the cluster as not checked.
-async fn observe_node(root: &Path) -> anyhow::Result<NodeObservations> {
+async fn observe_node(
+    root: &Path,
+    call_timeout: Option<Duration>,
+) -> anyhow::Result<NodeObservations> {
     let node = node::inspect_node(root)?;
-    let (mut observations, cluster) =
-        tokio::join!(sockets::query_sockets(&node), cluster::read_cluster_state(node.name.clone()));
+    let (mut observations, cluster) = tokio::join!(
+        sockets::query_sockets(&node, call_timeout),
+        cluster::read_cluster_state(node.name.clone())
+    );
     match cluster {
         Ok(cluster) => observations.cluster = Some(cluster),
         Err(reason) => observations.unchecked.push(format!(

@@ -32,8 +32,17 @@ struct QueriedRegistrar {
 
 /// Makes gRPC calls on all registration sockets and CSI sockets of the node, and returns the
 /// results. The registration sockets come first, because their responses name the CSI sockets.
-pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
-    let queries = node.registration_sockets.iter().map(|socket| query_registrar(node, socket));
+/// `call_timeout` replaces both [`GET_INFO_TIMEOUT`] and [`DRIVER_TIMEOUT`].
+pub(super) async fn query_sockets(
+    node: &InspectedNode,
+    call_timeout: Option<Duration>,
+) -> NodeObservations {
+    let registrar_timeout = call_timeout.unwrap_or(GET_INFO_TIMEOUT);
+    let driver_timeout = call_timeout.unwrap_or(DRIVER_TIMEOUT);
+    let queries = node
+        .registration_sockets
+        .iter()
+        .map(|socket| query_registrar(node, socket, registrar_timeout));
     let registrars = join_all(queries).await;
 
     let reachable_pids: Option<Vec<_>> = registrars
@@ -55,7 +64,8 @@ pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
     paths.retain(|path| path.is_absolute());
     paths.sort();
     paths.dedup();
-    let driver_sockets = join_all(paths.into_iter().map(|path| query_driver(node, path))).await;
+    let driver_sockets =
+        join_all(paths.into_iter().map(|path| query_driver(node, path, driver_timeout))).await;
     NodeObservations {
         kubelet: node.kubelet.clone(),
         registrations,
@@ -73,6 +83,7 @@ pub(super) async fn query_sockets(node: &InspectedNode) -> NodeObservations {
 async fn query_registrar(
     node: &InspectedNode,
     found: &FoundRegistrationSocket,
+    call_timeout: Duration,
 ) -> QueriedRegistrar {
     let with_result = |response, authority_error| RegistrationSocket {
         path: found.path.clone(),
@@ -85,12 +96,12 @@ async fn query_registrar(
         Ok(handle) => handle,
         Err(error) => return QueriedRegistrar { socket: with_result(Err(error), None), pid: None },
     };
-    let client = new_client(&handle, Authority::Localhost, GET_INFO_TIMEOUT);
-    let kubelet_client = new_client(&handle, Authority::EncodedPath, GET_INFO_TIMEOUT);
+    let client = new_client(&handle, Authority::Localhost, call_timeout);
+    let kubelet_client = new_client(&handle, Authority::EncodedPath, call_timeout);
     let (response, response_to_kubelet, pid) = tokio::join!(
         client.registration_info(),
         kubelet_client.registration_info(),
-        listener_pid(&handle),
+        listener_pid(&handle, call_timeout),
     );
     let authority_error = match (&response, response_to_kubelet) {
         (Ok(_), Err(error)) => Some(error.to_string()),
@@ -102,14 +113,14 @@ async fn query_registrar(
 
 /// Calls GetPluginInfo, Probe and NodeGetInfo on a driver's socket. A second GetPluginInfo call
 /// tests the `:authority` header that kubelets before 1.26 send.
-async fn query_driver(node: &InspectedNode, path: PathBuf) -> DriverSocket {
+async fn query_driver(node: &InspectedNode, path: PathBuf, call_timeout: Duration) -> DriverSocket {
     let handle = match node.open_socket(&path) {
         Ok(handle) => handle,
         Err(error) => return DriverSocket { path, responses: Err(error) },
     };
     let started = Instant::now();
-    let client = new_client(&handle, Authority::Localhost, DRIVER_TIMEOUT);
-    let old_kubelet_client = new_client(&handle, Authority::Path, DRIVER_TIMEOUT);
+    let client = new_client(&handle, Authority::Localhost, call_timeout);
+    let old_kubelet_client = new_client(&handle, Authority::Path, call_timeout);
     let timed_plugin_info = async {
         let plugin_info = client.plugin_info().await.map_err(SocketError::from);
         (plugin_info, started.elapsed())
@@ -145,9 +156,9 @@ fn new_client(socket: &FileHandle, authority: Authority, call_timeout: Duration)
 
 /// Returns the PID of the process that listens on a socket. Returns `None` if the connection
 /// fails, or if the process is in a PID namespace that `doctor` cannot see.
-async fn listener_pid(socket: &FileHandle) -> Option<u32> {
+async fn listener_pid(socket: &FileHandle, max_wait: Duration) -> Option<u32> {
     let connecting = UnixStream::connect(socket.proc_fd_path());
-    let Ok(Ok(stream)) = timeout(GET_INFO_TIMEOUT, connecting).await else { return None };
+    let Ok(Ok(stream)) = timeout(max_wait, connecting).await else { return None };
     let pid = stream.peer_cred().ok()?.pid()?;
     u32::try_from(pid).ok().filter(|pid| *pid > 0)
 }
