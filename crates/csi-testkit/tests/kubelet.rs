@@ -1,7 +1,6 @@
 //! Tests how the simulated kubelet treats correct and faulty drivers.
 
 use std::future::pending;
-use std::time::Duration;
 
 use csi_identity::Endpoint;
 use csi_proto::pluginregistration::v1::registration_server::{Registration, RegistrationServer};
@@ -17,6 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
+
+use crate::helpers::{WAIT_TIMEOUT, hide_stalls_from_timers};
 
 const PLUGIN: &str = "disk.acme.io";
 
@@ -50,7 +51,7 @@ impl FakeRegistrar {
     /// driver was registered.
     async fn first_result(&mut self) -> String {
         let results = self.results.wait_for(|results| !results.is_empty());
-        let results = timeout(Duration::from_secs(10), results).await.unwrap().unwrap();
+        let results = timeout(WAIT_TIMEOUT, results).await.unwrap().unwrap();
         assert_eq!(results[0].plugin_registered, results[0].error.is_empty());
         results[0].error.clone()
     }
@@ -95,6 +96,7 @@ fn event_names(events: &[Event]) -> Vec<&'static str> {
 #[tokio::test]
 async fn the_simulated_kubelet_follows_a_driver_from_registration_through_a_kubelet_restart_to_deregistration()
  {
+    hide_stalls_from_timers();
     let node = Node::start().await.unwrap();
     let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
     let mut registrar = FakeRegistrar::start(&node, plugin_info(&node));
@@ -137,6 +139,7 @@ async fn the_simulated_kubelet_follows_a_driver_from_registration_through_a_kube
 async fn the_simulated_kubelet_refuses_an_invalid_driver_with_the_error_message_of_a_real_kubelet()
 {
     type ChangeInfo = fn(&mut PluginInfo);
+    hide_stalls_from_timers();
     let unchanged: ChangeInfo = |_| {};
     let cases: [(&[Fault], ChangeInfo, &str); 10] = [
         (&[Fault::LongNodeId], unchanged, "must be 256 characters or less"),
@@ -168,6 +171,7 @@ async fn the_simulated_kubelet_refuses_an_invalid_driver_with_the_error_message_
 
 #[tokio::test]
 async fn the_kubelet_refuses_to_register_a_driver_whose_topology_contradicts_a_node_label() {
+    hide_stalls_from_timers();
     let node = Node::start_with(|options| {
         options.node_labels = [("topology.acme.io/zone".into(), "z2".into())].into();
     });
@@ -179,6 +183,7 @@ async fn the_kubelet_refuses_to_register_a_driver_whose_topology_contradicts_a_n
 
 #[tokio::test]
 async fn kubelet_1_36_retries_a_failed_registration_but_kubelet_1_35_waits_for_a_new_socket() {
+    hide_stalls_from_timers();
     for (version, retries) in [("1.35", false), ("1.36", true)] {
         let node = Node::start_with(|options| {
             options.version = version.parse().unwrap();
@@ -191,7 +196,7 @@ async fn kubelet_1_36_retries_a_failed_registration_but_kubelet_1_35_waits_for_a
         if !retries {
             let mut events = node.kubelet().events();
             let gave_up = events.wait_for(|events| event_names(events).contains(&"no_retry"));
-            timeout(Duration::from_secs(10), gave_up).await.unwrap().unwrap();
+            timeout(WAIT_TIMEOUT, gave_up).await.unwrap().unwrap();
             registrar.stop().await;
             registrar = FakeRegistrar::start(&node, plugin_info(&node));
         }
@@ -203,6 +208,7 @@ async fn kubelet_1_36_retries_a_failed_registration_but_kubelet_1_35_waits_for_a
 #[tokio::test]
 async fn the_simulated_kubelet_can_be_configured_to_never_send_the_registration_result_to_the_registrar()
  {
+    hide_stalls_from_timers();
     for (fault, last) in
         [(KubeletFault::NeverNotify, "registered"), (KubeletFault::DropConnection, "next_retry")]
     {
@@ -211,7 +217,7 @@ async fn the_simulated_kubelet_can_be_configured_to_never_send_the_registration_
         let registrar = FakeRegistrar::start(&node, plugin_info(&node));
         let mut events = node.kubelet().events();
         let done = events.wait_for(|events| event_names(events).contains(&last));
-        timeout(Duration::from_secs(10), done).await.unwrap().unwrap();
+        timeout(WAIT_TIMEOUT, done).await.unwrap().unwrap();
         assert!(registrar.results.borrow().is_empty());
     }
 }

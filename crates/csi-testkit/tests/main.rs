@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 
+mod helpers;
 mod kubelet;
 mod manifests;
 mod node;

@@ -16,6 +16,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::helpers::WAIT_TIMEOUT;
+
 const PLUGIN: &str = "disk.acme.io";
 
 /// A csi-identity agent, which registers a driver with the kubelet, running in a background task.
@@ -35,11 +37,11 @@ impl RunningAgent {
         Self { status, _task: task }
     }
 
-    /// Waits up to 10 seconds until the driver's registration with the kubelet reaches this state,
-    /// and returns the whole status.
+    /// Waits until the driver's registration with the kubelet reaches this state, and returns the
+    /// whole status.
     async fn wait_for(&mut self, state: RegistrationState) -> AgentStatus {
         let status = self.status.wait_for(|status| status.state == state);
-        timeout(Duration::from_secs(10), status).await.unwrap().unwrap().clone()
+        timeout(WAIT_TIMEOUT, status).await.unwrap().unwrap().clone()
     }
 }
 
@@ -60,6 +62,7 @@ async fn every_supported_kubelet_version_registers_the_driver() {
         let (node, _plugin, mut agent) =
             start_node_driver_and_agent(|options| options.version = version.parse().unwrap()).await;
         agent.wait_for(RegistrationState::Registered).await;
+        node.registered(PLUGIN).await.unwrap();
         let driver = &node.kubelet().node().drivers[PLUGIN];
         assert_eq!((&*driver.node_id, driver.max_volumes), ("node-1", Some(16)));
         drop(agent);
@@ -71,6 +74,7 @@ async fn every_supported_kubelet_version_registers_the_driver() {
 async fn a_restarted_kubelet_registers_the_driver_again() {
     let (node, _plugin, mut agent) = start_node_driver_and_agent(|_| {}).await;
     agent.wait_for(RegistrationState::Registered).await;
+    node.registered(PLUGIN).await.unwrap();
     node.kubelet().restart();
     node.deregistered(PLUGIN).await.unwrap();
     node.registered(PLUGIN).await.unwrap();
@@ -85,13 +89,14 @@ async fn a_driver_that_is_down_during_a_kubelet_restart_is_registered_when_the_d
     plugin.stop().await;
     let down = agent.status.wait_for(|status| status.problem);
     assert_eq!(
-        timeout(Duration::from_secs(10), down).await.unwrap().unwrap().state,
+        timeout(WAIT_TIMEOUT, down).await.unwrap().unwrap().state,
         RegistrationState::Registered
     );
     node.kubelet().restart();
     agent.wait_for(RegistrationState::WaitingForPlugin).await;
     let _plugin = FakePlugin::start(&node.endpoint(PLUGIN), &[]).unwrap();
-    timeout(Duration::from_secs(10), node.registered(PLUGIN)).await.unwrap().unwrap();
+    agent.wait_for(RegistrationState::Registered).await;
+    node.registered(PLUGIN).await.unwrap();
 }
 
 #[tokio::test]
@@ -134,7 +139,7 @@ async fn a_driver_that_restarts_with_another_node_id_is_registered_with_the_new_
                 node.kubelet().events().changed().await.unwrap();
             }
         };
-        timeout(Duration::from_secs(10), registered).await.unwrap();
+        timeout(WAIT_TIMEOUT, registered).await.unwrap();
         agent.wait_for(RegistrationState::Registered).await;
         running.shutdown().await;
     }
@@ -166,10 +171,11 @@ async fn registration_with_the_kubelet_is_delayed_until_a_faulty_driver_returns_
     ] {
         plugin.set_faults(&[fault]);
         let status = agent.status.wait_for(|status| status.reason.starts_with(reason));
-        let status = timeout(Duration::from_secs(10), status).await.expect(reason).unwrap();
+        let status = timeout(WAIT_TIMEOUT, status).await.expect(reason).unwrap();
         assert_eq!(status.state, RegistrationState::WaitingForPlugin, "{fault:?}");
     }
     plugin.set_faults(&[]);
+    agent.wait_for(RegistrationState::Registered).await;
     node.registered(PLUGIN).await.unwrap();
 }
 
@@ -210,6 +216,6 @@ async fn the_livez_endpoint_requests_a_container_restart_if_the_kubelet_registra
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(10), asks_for_restart).await.unwrap();
+    timeout(WAIT_TIMEOUT, asks_for_restart).await.unwrap();
     assert!(running.try_join_next().is_none());
 }

@@ -1,5 +1,6 @@
 //! Tests `verify` against drivers with and without faults, over real sockets.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::controller_server::Controller;
@@ -14,8 +15,11 @@ use csi_testkit::{FakePlugin, Fault, ObserveOptions, Report, observe, verify};
 use futures_util::future::{join_all, pending};
 use tonic::{Request, Response, Status};
 
+use crate::helpers::{hide_stalls_from_timers, temp_dir};
+
 #[tokio::test]
 async fn verify_command_reports_the_expected_rule_violations_for_each_simulated_driver_bug() {
+    hide_stalls_from_timers();
     let faults = [
         (None, &[][..]),
         (Some(Fault::NoIdentity), &["CSI-ID-001", "CSI-ID-002", "CSI-ID-003"]),
@@ -41,7 +45,7 @@ async fn verify_command_reports_the_expected_rule_violations_for_each_simulated_
 
 /// Starts a fake driver with this fault, and returns its report for Kubernetes.
 async fn verify_fake_driver(fault: Option<Fault>) -> Report {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let _plugin = FakePlugin::start(&endpoint, fault.as_slice()).unwrap();
     // The timeout is longer than the slowest response of any fault.
@@ -51,7 +55,8 @@ async fn verify_fake_driver(fault: Option<Fault>) -> Report {
 
 #[tokio::test]
 async fn a_driver_built_with_the_csi_identity_crate_passes_the_conformance_checks_in_strict_mode() {
-    let directory = tempfile::tempdir().unwrap();
+    hide_stalls_from_timers();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().node_id("node-1").unwrap();
     let options = Options { endpoint: endpoint.clone(), ..Options::default() };
@@ -78,7 +83,8 @@ async fn a_declared_get_node_info_has_to_be_implemented() {
         }
     }
 
-    let directory = tempfile::tempdir().unwrap();
+    hide_stalls_from_timers();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().controller(EmptyController);
     let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
@@ -87,4 +93,33 @@ async fn a_declared_get_node_info_has_to_be_implemented() {
     let report = Report::new(&observe(&endpoint, &options).await.unwrap(), Profile::Kubernetes);
     let row = report.rows.iter().find(|row| row.rule.id == "CSI-ID-053").unwrap();
     assert!(matches!(row.result, Err(Problem::Failed(_))), "{report}");
+}
+
+#[tokio::test]
+async fn one_slow_call_of_controller_get_capabilities_breaks_no_rule() {
+    struct SlowOnce(AtomicBool);
+    #[tonic::async_trait]
+    impl Controller for SlowOnce {
+        async fn controller_get_capabilities(
+            &self,
+            _: Request<ControllerGetCapabilitiesRequest>,
+        ) -> Result<Response<ControllerGetCapabilitiesResponse>, Status> {
+            if self.0.swap(false, Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_millis(1100)).await;
+            }
+            Ok(Response::new(ControllerGetCapabilitiesResponse::default()))
+        }
+    }
+
+    hide_stalls_from_timers();
+    let directory = temp_dir();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
+    let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().controller(SlowOnce(true.into()));
+    let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
+    tokio::spawn(plugin.serve(listener, pending()));
+    let observation = observe(&endpoint, &ObserveOptions::default()).await.unwrap();
+    assert!(observation.plugin.controller.calls[0].took > Duration::from_secs(1));
+    let report = Report::new(&observation, Profile::Kubernetes);
+    let row = report.rows.iter().find(|row| row.rule.id == "CSI-ID-072").unwrap();
+    assert!(row.result.is_ok(), "{report}");
 }

@@ -12,6 +12,7 @@ use csi_testkit::{FakePlugin, Fault, Observation, ObserveOptions, observe};
 
 use super::Edit::{RemoveKind, RemoveLines, Replace};
 use super::{NO_RESIZER, NO_SNAPSHOTTER, WITH_CAPACITY, expect_findings};
+use crate::helpers::temp_dir;
 
 /// The Controller capabilities for which the unchanged test manifests have the sidecars.
 const CONTROLLER_CAPABILITIES: [Rpc; 4] = [
@@ -24,7 +25,7 @@ const CONTROLLER_CAPABILITIES: [Rpc; 4] = [
 /// Returns the recorded responses of a fake driver that has a topology, stages volumes, and
 /// declares these Controller capabilities.
 async fn observe_driver(rpcs: &[Rpc], faults: &[Fault]) -> Observation {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let _plugin = FakePlugin::start(&endpoint, faults).unwrap();
     let mut observation =
