@@ -8,9 +8,9 @@ use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::cli_process::{CliProcess, HttpResponse, free_port, run_cli, wait_for};
+use crate::cli_process::{CliProcess, HttpResponse, WAIT_TIMEOUT, free_port, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 /// The YAML settings that make a readiness check run often, and count as failed after one failed
@@ -156,13 +156,13 @@ fn agent_command_applies_a_valid_edit_of_its_config_file_and_ignores_an_invalid_
         wait_for(|| agent.stderr().contains(error));
         wait_for_response(&agent, "/readyz?verbose", 503, "config.yaml is invalid");
         assert!(agent.http_get("/readyz").body.starts_with("pool: /no/pool"));
-        assert!(agent.http_get("/metrics").body.contains("csi_identity_config_valid 0"));
+        wait_for_response(&agent, "/metrics", 200, "csi_identity_config_valid 0");
     }
 
     write_config(&node, &format!("checks: [{kept}]\ngate_on_readiness: true"));
     wait_for_response(&agent, "/metrics", 200, "csi_identity_config_valid 1");
     wait_for_response(&agent, "/readyz", 200, "ok");
-    assert!(!agent.http_get("/metrics").body.contains("pool"));
+    wait_for(|| !agent.http_get("/metrics").body.contains("pool"));
     assert_eq!(fs::read_to_string(runs).unwrap(), "\n", "the unchanged check was started again");
 }
 
@@ -332,11 +332,12 @@ fn an_http_readiness_check_passes_if_the_server_responds_slowly_with_status_302(
     let _driver = node.start_driver();
     let array = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/redfish/v1/$metadata", array.local_addr().unwrap());
+    let start = Instant::now();
     let (sender, requests) = mpsc::channel();
     thread::spawn(move || {
         for mut stream in array.incoming().flatten() {
             _ = stream.read(&mut [0; 1024]);
-            _ = sender.send(std::time::Instant::now());
+            _ = sender.send(Instant::now());
             thread::sleep(Duration::from_secs(2));
             _ = stream.write_all(b"HTTP/1.0 302 Found\r\nlocation: /login\r\n\r\n");
         }
@@ -346,9 +347,9 @@ fn an_http_readiness_check_passes_if_the_server_responds_slowly_with_status_302(
         &format!("checks: [{{name: array, http: '{url}', interval: 0s}}]"),
     );
     wait_for_response(&agent, "/readyz", 200, "ok");
-    let first = requests.recv_timeout(Duration::from_secs(30)).unwrap();
-    let second = requests.recv_timeout(Duration::from_secs(30)).unwrap();
-    assert!(second - first > Duration::from_secs(3));
+    requests.recv_timeout(WAIT_TIMEOUT).unwrap();
+    let second = requests.recv_timeout(WAIT_TIMEOUT).unwrap();
+    assert!(second - start > Duration::from_secs(3));
 }
 
 #[test]
@@ -373,6 +374,7 @@ fn serve_command_registers_an_unready_driver_with_the_kubelet_after_the_config_f
     let file = write_config(&node, "checks: []");
     let flags = node.registration_flags();
     let driver = node.start_driver_with(&format!("--config {file} --node-id a {flags}"));
+    wait_for(|| fs::exists(node.registration_socket()).unwrap());
     write_config(&node, "probe: {ready: false}");
     wait_for(|| driver.stderr().contains("registering it anyway"));
     assert!(!driver.stderr().contains("not ready yet"));

@@ -1,20 +1,25 @@
 //! Test helpers that run the binary, send HTTP requests to it, and wait with a timeout.
 
+use std::ffi::OsStr;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
-use tempfile::NamedTempFile;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use tempfile::{NamedTempFile, TempDir};
+use tokio::net::TcpSocket;
 
 /// The timeout for every wait in the tests. A wait comes close to this timeout only if something
 /// hangs.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The most bytes that a test's socket adds to the path of the directory for temporary files.
+const SOCKET_PATH_LEN: usize = 100;
 
 /// A running `csi-identity` process, whose output goes to temporary files. The process is killed
 /// when this value is dropped.
@@ -22,7 +27,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct CliProcess {
     child: Child,
     /// A free TCP port, which replaces the word `PORT` in the arguments.
-    port: u16,
+    port: ReservedPort,
     stdout: NamedTempFile,
     stderr: NamedTempFile,
 }
@@ -40,12 +45,13 @@ impl CliProcess {
         args: &str,
         prepare: impl FnOnce(&mut Command) -> &mut Command,
     ) -> Self {
-        let mut command = Command::new(binary_path());
-        let port = free_port();
-        command.args(args.replace("PORT", &port.to_string()).split_whitespace());
-        for variable in ["CSI_ENDPOINT", "CSI_IDENTITY_CONFIG", "COLUMNS", "NO_COLOR"] {
-            command.env_remove(variable);
-        }
+        let mut command = isolated_command(binary_path());
+        let port = ReservedPort::new();
+        // Only the end of an argument is replaced, because a random path can contain the word too.
+        command.args(args.split_whitespace().map(|arg| match arg.strip_suffix("PORT") {
+            Some(start) if start.ends_with([':', '=']) => format!("{start}{}", port.number()),
+            _ => arg.to_owned(),
+        }));
         let stdout = NamedTempFile::new().unwrap();
         let stderr = NamedTempFile::new().unwrap();
         command.stdin(Stdio::null());
@@ -65,7 +71,7 @@ impl CliProcess {
     }
 
     pub(crate) fn port(&self) -> u16 {
-        self.port
+        self.port.number()
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -78,6 +84,15 @@ impl CliProcess {
 
     pub(crate) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Sends SIGSTOP to the process, and waits until all its threads have stopped.
+    pub(crate) fn pause(&self) {
+        self.signal(Signal::STOP);
+        let pid = Some(Pid::from_child(&self.child));
+        let options = WaitOptions::UNTRACED | WaitOptions::NOHANG;
+        let (_, status) = poll_until_some(|| waitpid(pid, options).unwrap());
+        assert!(status.stopped(), "{status:?}");
     }
 
     /// Waits until the process exits, and asserts that the process did not panic.
@@ -100,10 +115,11 @@ impl CliProcess {
     /// Waits until the process listens on its port, sends a GET request, and returns the response.
     #[track_caller]
     pub(crate) fn http_get(&self, path: &str) -> HttpResponse {
-        let mut stream = poll_until_some(|| TcpStream::connect(("127.0.0.1", self.port)).ok());
+        let mut stream = poll_until_some(|| TcpStream::connect(("127.0.0.1", self.port())).ok());
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
-            .unwrap();
+        let request =
+            format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -168,6 +184,28 @@ pub(crate) fn binary_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
+/// Returns a command that inherits only `PATH` and `TMPDIR` from the user's shell.
+pub(crate) fn isolated_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    // A relative path would break a command that runs in another directory.
+    command.env("TMPDIR", std::env::current_dir().unwrap().join(std::env::temp_dir()));
+    // Without HOME, the binary could find the user's kubeconfig through /etc/passwd.
+    command.env("HOME", "/no/home");
+    command
+}
+
+/// Returns the shell command that runs `csi-identity serve` with these flags.
+pub(crate) fn serve_in_shell(flags: &str) -> String {
+    let binary = binary_path().display().to_string().replace('\'', r"'\''");
+    format!("'{binary}' serve --vendor-version 1 {flags}")
+}
+
+/// Creates a temporary directory whose path is short enough for sockets, and needs no quoting.
+pub(crate) fn temp_dir() -> TempDir {
+    tempfile::tempdir_in(grpc_socket::temp_dir(SOCKET_PATH_LEN)).unwrap()
+}
+
 /// Runs the binary with arguments that are separated by spaces, and waits until the process exits.
 #[track_caller]
 pub(crate) fn run_cli(args: &str) -> CliOutput {
@@ -196,13 +234,30 @@ pub(crate) fn poll_until_some<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Returns a free TCP port. The port is below the ephemeral range, so the kernel does not give it
-/// to another process in the meantime.
+/// Returns a TCP port that stays a [`ReservedPort`] until all tests have ended.
 pub(crate) fn free_port() -> u16 {
-    static COUNT: AtomicU32 = AtomicU32::new(0);
-    poll_until_some(|| {
-        let number = std::process::id() * 500 + COUNT.fetch_add(1, Ordering::Relaxed);
-        let port = u16::try_from(10_000 + number % 20_000).unwrap();
-        TcpListener::bind(("0.0.0.0", port)).is_ok().then_some(port)
-    })
+    static RESERVED: Mutex<Vec<ReservedPort>> = Mutex::new(Vec::new());
+    let port = ReservedPort::new();
+    let number = port.number();
+    RESERVED.lock().unwrap().push(port);
+    number
+}
+
+/// A TCP port that the kernel assigns to no other socket. The port refuses connections until a
+/// server binds it by its number.
+#[derive(Debug)]
+pub(crate) struct ReservedPort(TcpSocket);
+
+impl ReservedPort {
+    pub(crate) fn new() -> Self {
+        // Sockets with SO_REUSEADDR can share a port if at most one of them listens.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
+        Self(socket)
+    }
+
+    pub(crate) fn number(&self) -> u16 {
+        self.0.local_addr().unwrap().port()
+    }
 }

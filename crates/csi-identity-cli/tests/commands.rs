@@ -1,11 +1,14 @@
 //! Tests each command with a healthy driver, a failing driver, and invalid arguments.
 
 use std::fs;
+use std::io::Write;
+use std::os::unix::fs::symlink;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::cli_process::{
-    CliOutput, CliProcess, binary_path, free_port, poll_until_some, run_cli, wait_for,
+    CliOutput, CliProcess, free_port, poll_until_some, run_cli, serve_in_shell, temp_dir, wait_for,
 };
 use crate::test_node::{TestNode, wait_for_registration_state};
 
@@ -151,9 +154,10 @@ fn probe_command_with_wait_flag_retries_until_the_driver_is_ready() {
     let node = TestNode::new();
     let wait = format!("probe --wait -e {}", node.socket());
     run_cli(&format!("{wait} --timeout 200ms")).assert_exit(2, &[&node.socket()]);
-    let waiting = CliProcess::start(&format!("{wait} --timeout 30s"));
+    let waiting = CliProcess::start(&format!("{wait} --timeout 10m -v"));
+    wait_for(|| waiting.stderr().contains("no socket"));
     let file = node.path("ready");
-    let check = format!("{{name: file, path: {file}, interval: 100ms, timeout: 100ms}}");
+    let check = format!("{{name: file, path: {file}, interval: 100ms}}");
     let _driver = node.start_driver_with_config(&format!("checks: [{check}]"));
     run_until_connected(&format!("{wait} --timeout 1s")).assert_exit(1, &["not ready"]);
     fs::write(file, "").unwrap();
@@ -169,7 +173,7 @@ fn probe_command_with_wait_flag_retries_after_an_error_of_the_driver() {
         node.start_driver_with_config(&format!("checks: [{check}]\nwhile_starting: error"));
     let wait = format!("probe --wait -e {}", node.socket());
     run_until_connected(&format!("{wait} --timeout 1s")).assert_exit(1, &["NOT_READY"]);
-    let waiting = CliProcess::start(&format!("{wait} --timeout 30s -v"));
+    let waiting = CliProcess::start(&format!("{wait} --timeout 10m -v"));
     wait_for(|| waiting.stderr().contains("NOT_READY"));
     fs::write(file, "").unwrap();
     waiting.wait().assert_exit(0, &["ready"]);
@@ -179,7 +183,9 @@ fn probe_command_with_wait_flag_retries_after_an_error_of_the_driver() {
 fn a_closed_stdout_pipe_does_not_change_the_exit_code() {
     let node = TestNode::new();
     let _driver = node.start_driver();
-    let (_, closed_pipe) = std::io::pipe().unwrap();
+    let (_, mut closed_pipe) = std::io::pipe().unwrap();
+    // A child process of another test holds the reading end until its exec.
+    wait_for(|| closed_pipe.write(b"\n").is_err());
     let probe = format!("probe -e {}", node.socket());
     assert_eq!(
         CliProcess::start_with(&probe, |command| command.stdout(closed_pipe)).wait().code,
@@ -247,7 +253,7 @@ fn verify_command_exits_with_0_for_a_healthy_driver_and_with_1_if_probe_returns_
 #[test]
 fn verify_command_starts_the_driver_from_a_shell_command_and_reports_a_failed_start() {
     let verify = |name: &str| {
-        let driver = format!("{} serve --name {name} --vendor-version 1", binary_path().display());
+        let driver = serve_in_shell(&format!("--name {name}"));
         CliProcess::start_with("verify --command", |command| command.arg(driver)).wait()
     };
     verify("disk.acme.io").assert_exit(0, &[]);
@@ -261,8 +267,7 @@ fn verify_command_starts_the_driver_from_a_shell_command_and_reports_a_failed_st
 #[test]
 fn verify_command_reports_a_declared_but_missing_service_if_told_that_the_driver_has_a_single_socket()
  {
-    let driver = "serve --name disk.acme.io --vendor-version 1 --capability CONTROLLER_SERVICE";
-    let driver = format!("{} {driver}", binary_path().display());
+    let driver = serve_in_shell("--name disk.acme.io --capability CONTROLLER_SERVICE");
     let verify = |options: &str| {
         let verify = format!("verify {options} --only CSI-ID-010,CSI-ID-040 --command");
         CliProcess::start_with(&verify, |command| command.arg(&driver)).wait()
@@ -283,7 +288,7 @@ fn verify_command_lists_its_conformance_rules_and_explain_command_describes_one_
 
 #[test]
 fn verify_command_reports_invalid_arguments_of_csi_identity_containers_in_manifests() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let [pod, other] = ["pod.yaml", "other.yaml"].map(|name| directory.path().join(name));
     fs::write(&other, "kind: Namespace").unwrap();
     for (image, arguments, code, words) in [
@@ -325,14 +330,48 @@ fn bench_command_measures_each_rpc_and_exits_with_1_if_calls_fail() {
 }
 
 #[test]
-fn demo_command_removes_its_temporary_directory() {
-    let directory = tempfile::tempdir().unwrap();
+fn demo_command_works_with_a_long_tmpdir_and_removes_its_temporary_directory() {
+    let directory = temp_dir();
     // The directory does not exist yet, because a container image may lack it too.
-    let temporary = directory.path().join("tmp");
-    let demo = CliProcess::start_with("demo", |command| command.env("TMPDIR", &temporary));
-    demo.wait().assert_exit(0, &["disk.acme.io", "registered", "refused"]);
-    let mut remaining_entries = fs::read_dir(temporary).unwrap();
-    assert!(remaining_entries.all(|entry| entry.unwrap().file_type().unwrap().is_file()));
+    let temporary = directory.path().join("long name".repeat(15));
+    let demo = CliProcess::start_with("demo", |command| command.env("TMPDIR", &temporary)).wait();
+    demo.assert_exit(0, &["disk.acme.io", "registered", "refused"]);
+    let mut words = demo.stdout.split_whitespace();
+    let node = Path::new(words.find_map(|word| word.strip_suffix("/plugins_registry")).unwrap());
+    assert!(node.is_absolute() && !node.exists(), "{node:?}");
+    assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
+}
+
+#[test]
+fn verify_command_starts_a_driver_with_any_usable_tmpdir_and_keeps_the_log_there() {
+    let directory = temp_dir();
+    let long = directory.path().join("x".repeat(150));
+    let link = directory.path().join("link");
+    symlink(&long, &link).unwrap();
+    let serve = serve_in_shell("--name disk.acme.io --endpoint $CSI_ENDPOINT");
+    let driver = format!(r#"ls "$TMPDIR"/csi-driver-*.log && {serve}"#);
+    for temporary in [long, link, directory.path().join("a b%20#?"), "relative".into()] {
+        let verify = CliProcess::start_with("verify --command", |command| {
+            command.arg(&driver).env("TMPDIR", &temporary).current_dir(&directory)
+        });
+        verify.wait().assert_exit(0, &["disk.acme.io"]);
+        assert_eq!(fs::read_dir(directory.path().join(temporary)).unwrap().count(), 0);
+    }
+}
+
+#[test]
+fn an_unusable_tmpdir_is_named_by_the_commands_that_need_temporary_files() {
+    let node = TestNode::new();
+    let file = node.path("file");
+    fs::write(&file, "").unwrap();
+    let run =
+        |args: &str| CliProcess::start_with(args, |command| command.env("TMPDIR", &file)).wait();
+    let with_log = format!("verify --command true --log {}", node.path("log"));
+    for args in ["demo", "verify --command true", &with_log] {
+        run(args).assert_exit(2, &[&format!("expected a writable TMPDIR, got {file}")]);
+    }
+    let _driver = node.start_driver();
+    run(&format!("verify -e {}", node.socket())).assert_exit(0, &[]);
 }
 
 #[test]

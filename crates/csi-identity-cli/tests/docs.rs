@@ -8,21 +8,31 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::Value;
 
 use self::pages::{CodeBlock, code_blocks, manual_pages, read, readmes_of_crates, repository_root};
-use crate::cli_process::{self, binary_path, free_port};
+use crate::cli_process::{self, binary_path, free_port, isolated_command, temp_dir};
 
 /// Runs commands from the docs with bash in `directory`, asserts that they succeed, and returns
 /// their stdout. `/tmp/node` is replaced by a temporary directory, and port 9808 by a free port.
 fn run_in_shell(commands: &str, directory: &Path) -> String {
-    let node = tempfile::tempdir().unwrap();
+    let node = temp_dir();
     let path = node.path().display().to_string();
     symlink(binary_path(), node.path().join("csi-identity")).unwrap();
-    let commands = commands.replace("/tmp/node", &path).replace("9808", &free_port().to_string());
-    let output = Command::new("timeout")
+    let commands = commands.replace("9808", &free_port().to_string()).replace("/tmp/node", &path);
+    let mut shell = isolated_command("timeout");
+    if commands.contains("cargo") {
+        // A build needs the user's toolchain, registry and proxy, which many variables configure.
+        let is_for_driver = |name: &str| {
+            name.starts_with("CSI_")
+                || ["NODE_ID", "NODE_NAME", "DATA_DIR", "TMPDIR"].contains(&name)
+        };
+        shell.envs(
+            std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_for_driver)),
+        );
+    }
+    let output = shell
         .args(["--kill-after=1", "600", "bash", "-e", "-c"])
         .arg(format!("trap 'kill $(jobs -p) 2>/dev/null || :; wait' EXIT\n{commands}"))
         .env("PATH", format!("{path}:{}", std::env::var("PATH").unwrap()))
@@ -71,7 +81,7 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
     }
     examples.retain(|commands, _| is_selected(commands));
     assert!(!examples.is_empty());
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     for (commands, expected) in examples {
         let output = run_in_shell(&commands, directory.path());
         if let Some(expected) = expected {
@@ -202,7 +212,7 @@ fn cargo_commands_of_the_readme_work() {
 #[test]
 #[ignore = "compiles a driver outside the workspace"]
 fn the_tutorial_works() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     symlink(repository_root(), directory.path().join("csi-identity")).unwrap();
     run_in_shell("cargo new images", directory.path());
     let project = directory.path().join("images");

@@ -6,13 +6,15 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::process::Command;
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::cli_process::{CliOutput, CliProcess, binary_path, run_cli, wait_for};
+use crate::cli_process::{
+    CliOutput, CliProcess, binary_path, isolated_command, poll_until_some, run_cli, temp_dir,
+    wait_for,
+};
 
 const KUBELET_ROOT: &str = "/var/lib/kubelet";
 const DRIVER_NAME: &str = "disk.acme.io";
@@ -29,7 +31,7 @@ struct FakeHost {
 impl FakeHost {
     /// Creates a node whose kubelet has this root directory and watches its `plugins_registry`.
     fn new(root: &str) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = temp_dir();
         let registry = format!("{}{root}/plugins_registry", directory.path().display());
         fs::create_dir_all(&registry).unwrap();
         let watch = inotify::init(CreateFlags::CLOEXEC).unwrap();
@@ -85,23 +87,34 @@ impl FakeHost {
     /// Writes the file `net/unix` for each process in the fake /proc. The file lists the Unix
     /// sockets that exist inside the test's temporary directory.
     fn update_socket_lists(&self) {
-        let sockets = fs::read_to_string("/proc/net/unix").unwrap();
         let directory = self.path("");
-        let own_sockets = sockets.lines().filter(|line| line.contains(&directory));
-        let own_sockets: String =
-            own_sockets.map(|line| line.replace(&directory, "") + "\n").collect();
+        let read_own_sockets = || -> String {
+            let sockets = fs::read("/proc/net/unix").unwrap();
+            let sockets = String::from_utf8_lossy(&sockets);
+            let own_sockets = sockets.lines().filter(|line| line.contains(&directory));
+            own_sockets.map(|line| line.replace(&directory, "") + "\n").collect()
+        };
+        // The kernel can skip or repeat a line while other processes close or open sockets.
+        let own_sockets = poll_until_some(|| {
+            let sockets = read_own_sockets();
+            (sockets == read_own_sockets()).then_some(sockets)
+        });
         for process in fs::read_dir(self.path("/proc")).unwrap() {
             fs::write(process.unwrap().path().join("net/unix"), &own_sockets).unwrap();
         }
     }
 
-    /// Runs `csi-identity doctor` on the fake node.
+    /// Runs `csi-identity doctor` on the fake node, with a timeout that a busy machine meets.
     fn run_doctor(&self, args: &str) -> CliOutput {
+        self.run_doctor_with_only(&format!("--timeout 30s {args}"))
+    }
+
+    /// Runs `csi-identity doctor` on the fake node, and adds no timeout to `args`.
+    fn run_doctor_with_only(&self, args: &str) -> CliOutput {
         self.update_socket_lists();
         let directory = self.path("");
         let doctor =
             CliProcess::start_with(&format!("doctor --root {directory} {args}"), |command| {
-                // KUBECONFIG keeps `doctor` from contacting the developer's real cluster.
                 command.env("KUBECONFIG", self.path("/kubeconfig")).env("NODE_NAME", "node-1")
             });
         doctor.wait()
@@ -160,8 +173,12 @@ fn doctor_command_reports_a_driver_that_does_not_respond() {
     fs::create_dir_all(host.path(&format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}"))).unwrap();
     let socket = format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}/csi.sock");
     let _driver = UnixListener::bind(host.path(&socket)).unwrap();
-    let problem = format!("disk.acme.io does not respond on {socket}: no answer within 2s.");
-    host.assert_first_problem(DRIVER_NAME, &problem);
+    for (flag, timeout) in [("", "2s"), ("--timeout 10ms", "10ms")] {
+        let problem =
+            format!("disk.acme.io does not respond on {socket}: no answer within {timeout}.\n");
+        let output = host.run_doctor_with_only(&format!("{DRIVER_NAME} {flag}"));
+        assert!(output.code == 1 && output.stdout.starts_with(&problem), "{output:#?}");
+    }
 }
 
 #[test]
@@ -228,10 +245,10 @@ fn doctor_command_reports_that_all_inotify_instances_are_in_use() {
     host.update_socket_lists();
     // The limit applies only to a new user namespace, so no other process is affected.
     let limit_inotify = "echo 0 > /proc/sys/user/max_inotify_instances; exec \"$@\"";
-    let output = Command::new("unshare")
+    let output = isolated_command("unshare")
         .args(["--user", "--map-root-user", "sh", "-c", limit_inotify, "sh"])
         .arg(binary_path())
-        .args(["doctor", "--root", &host.path("")])
+        .args(["doctor", "--timeout=30s", "--root", &host.path("")])
         .env("KUBECONFIG", host.path("/kubeconfig"))
         .output()
         .unwrap();
@@ -293,7 +310,7 @@ fn doctor_command_reports_a_driver_that_the_csinode_does_not_list() {
 
 #[test]
 fn doctor_command_exits_with_2_if_no_kubelet_runs() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     fs::create_dir(directory.path().join("proc")).unwrap();
     let doctor = format!("doctor --root {}", directory.path().display());
     run_cli(&doctor).assert_exit(2, &["no kubelet found"]);

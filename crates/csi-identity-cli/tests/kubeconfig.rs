@@ -9,7 +9,7 @@ use std::thread;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli};
+use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli, temp_dir};
 
 /// A fake API server or proxy that responds to every request with 403 Forbidden.
 struct ForbiddingServer {
@@ -39,7 +39,7 @@ struct HomeDirectory(TempDir);
 impl HomeDirectory {
     /// Creates a home directory whose kubeconfig has this server URL and these user credentials.
     fn new(server: &str, user: Value) -> Self {
-        let home = Self(tempfile::tempdir().unwrap());
+        let home = Self(temp_dir());
         let kubeconfig = json!({
             "clusters": [{"name": "c", "cluster": {"server": server}}],
             "users": [{"name": "u", "user": user}],
@@ -55,12 +55,11 @@ impl HomeDirectory {
         fs::write(self.0.path().join(name), text).unwrap();
     }
 
-    /// Starts the binary in this home directory, with only `HOME` and the given environment
-    /// variables.
+    /// Starts the binary in this home directory, with these additional environment variables.
     fn start(&self, args: &str, variables: &[(&str, &str)]) -> CliProcess {
         let home = self.0.path();
         CliProcess::start_with(args, |command| {
-            command.env_clear().env("HOME", home).envs(variables.iter().copied()).current_dir(home)
+            command.env("HOME", home).envs(variables.iter().copied()).current_dir(home)
         })
     }
 

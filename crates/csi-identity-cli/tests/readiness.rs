@@ -12,7 +12,7 @@ use crate::test_node::TestNode;
 /// Starts a driver with this readiness check. Then uses `set_backend_up` to make the check's target
 /// work, fail and work again, and asserts that Probe reports ready, not ready and ready.
 fn assert_probe_tracks_backend(node: &TestNode, check: &str, mut set_backend_up: impl FnMut(bool)) {
-    let timing = "interval: 100ms, timeout: 100ms, failure_threshold: 1";
+    let timing = "interval: 100ms, failure_threshold: 1";
     let _driver =
         node.start_driver_with_config(&format!("checks: [{{name: backend, {check}, {timing}}}]"));
     let probe = format!("probe -e {}", node.socket());

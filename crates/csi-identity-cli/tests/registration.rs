@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use csi_testkit::{FakePlugin, Fault};
+use rustix::process::Signal;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
@@ -44,6 +45,7 @@ fn by_default_the_registration_socket_is_not_created_while_the_driver_is_unready
     let driver = node.start_unready_driver();
     let agent = node.start_agent("");
     wait_for(|| agent.http_get("/readyz").status == 503 && agent.http_get("/livez").status == 200);
+    wait_for(|| agent.http_get("/registrationz").body.contains("not ready yet"));
     wait_for_registration_state(&agent, "waiting_for_plugin");
     assert!(!Path::new(&node.registration_socket()).exists());
     {
@@ -100,18 +102,20 @@ fn a_restarted_driver_is_not_registered_again_unless_its_node_id_changed() {
     let driver = node.start_driver();
     let kubelet = node.start_kubelet_for(&agent, "");
     wait_for_registration_state(&agent, "registered");
+    kubelet.wait_for_event("registered", 1);
     driver.stop();
     wait_for(|| agent.http_get("/livez").status == 503);
+    // The state has a reason until the agent has checked the new driver.
+    wait_for(|| agent.http_get("/registrationz").body != "registered");
     let driver = node.start_driver();
     wait_for(|| agent.http_get("/livez").status == 200);
-    wait_for_registration_state(&agent, "registered");
+    wait_for(|| agent.http_get("/registrationz").body == "registered");
     assert_eq!(kubelet.events("registered").len(), 1);
 
     driver.stop();
     let _driver = node.start_driver_with("--node-id node-2");
     kubelet.wait_for_event("registered", 2);
-    let nodes = kubelet.events("NodeGetInfo");
-    assert_eq!(nodes.last().unwrap()["node_id"], "node-2");
+    assert_eq!(kubelet.wait_for_event("NodeGetInfo", 2)["node_id"], "node-2");
     wait_for_registration_state(&agent, "registered");
 }
 
@@ -176,6 +180,7 @@ fn a_second_agent_process_takes_over_the_kubelet_registration_when_the_first_pro
     let first = node.start_agent("");
     let kubelet = node.start_kubelet_for(&first, "");
     wait_for_registration_state(&first, "registered");
+    kubelet.wait_for_event("registered", 1);
     let second = node.start_agent("");
     wait_for_registration_state(&second, "blocked");
     assert_eq!(first.http_get("/registrationz").status, 200);
@@ -269,7 +274,10 @@ fn agent_command_exits_if_its_mounted_registration_directory_is_deleted() {
         |command| command.current_dir(&registry),
     );
     wait_for_registration_state(&agent, "waiting_for_kubelet");
+    // A running agent could create its socket again before the directory is removed.
+    agent.pause();
     fs::remove_dir_all(&registry).unwrap();
+    agent.signal(Signal::CONT);
     // The exit restarts the agent's container, which then mounts the new directory.
     agent.wait().assert_exit(2, &["restart the container"]);
 }
@@ -295,7 +303,7 @@ fn agent_command_warns_once_if_publishing_the_driver_status_to_the_api_server_ke
         let socket = node.socket();
         let flags = node.registration_flags();
         let args = format!("agent -v -e {socket} {flags} --publish-identity --pod-name a {server}");
-        let agent = CliProcess::start_with(&args, |command| command.env_clear());
+        let agent = CliProcess::start(&args);
         node.start_kubelet("").wait_for_event("registered", 1);
         wait_for(|| agent.stderr().matches(text).count() >= attempts);
         let output = agent.stop();

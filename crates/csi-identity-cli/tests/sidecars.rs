@@ -6,7 +6,6 @@ use std::path::Path;
 use std::thread;
 
 use csi_testkit::{FakePlugin, Fault};
-use rustix::process::Signal;
 
 use crate::cli_process::{CliProcess, HttpResponse, run_cli, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
@@ -136,13 +135,16 @@ fn sidecars_exit_immediately_if_asked_for_help_or_version_or_if_a_flag_is_invali
 fn sidecars_accept_upstream_flags_that_have_no_effect() {
     let node = TestNode::new();
     let flags = "--enable-pprof --automaxprocs=true --logtostderr --connection-timeout=5s -v 5";
+    let address = format!("--csi-address={}", node.socket());
     let registrar = start_sidecar(
         REGISTRAR,
-        &format!("{flags} --http-endpoint=127.0.0.1:PORT {}", node.registration_flags()),
+        &format!("{address} {flags} --http-endpoint=127.0.0.1:PORT {}", node.registration_flags()),
     );
     wait_for_registration_state(&registrar, "waiting_for_plugin");
-    let livenessprobe =
-        start_sidecar(LIVENESSPROBE, "--feature-gates=A=true --log_dir=/tmp --health-port=PORT");
+    let livenessprobe = start_sidecar(
+        LIVENESSPROBE,
+        &format!("{address} --feature-gates=A=true --log_dir=/tmp --health-port=PORT"),
+    );
     assert_eq!(livenessprobe.http_get("/healthz").status, 500);
 }
 
@@ -178,8 +180,11 @@ fn the_kubelet_refuses_a_driver_with_a_reserved_topology_label_unless_the_node_a
     let _driver = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
     let registrar = start_registrar(&node);
     wait_for(|| registrar.stderr().contains(&format!("a kubelet may not add the label {label}")));
-    node.start_kubelet("").wait_for_event("refused", 1);
+    // The kubelet prints its refusal before it notifies the registrar, so it has to keep running.
+    let kubelet = node.start_kubelet("");
+    kubelet.wait_for_event("refused", 1);
     assert_eq!(registrar.wait().code, 1);
+    drop(kubelet);
     let _registrar = start_registrar(&node);
     node.start_kubelet(&format!("--node-label {label}")).wait_for_event("registered", 1);
     let explanation = run_cli(&format!("explain -e {}", node.socket()));
@@ -242,6 +247,8 @@ fn the_registrar_sidecar_keeps_the_registration_if_a_restarted_driver_has_anothe
     wait_for(|| registrar.http_get("/registrationz").body != "registered");
     let _driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=b");
     wait_for(|| registrar.http_get("/registrationz").body == "registered");
+    registrar.stop();
+    kubelet.wait_for_event("deregistered", 1);
     assert_eq!(kubelet.events("GetInfo").len(), 1);
 }
 
@@ -249,7 +256,7 @@ fn the_registrar_sidecar_keeps_the_registration_if_a_restarted_driver_has_anothe
 fn livenessprobe_waits_for_a_paused_driver_until_the_probe_timeout() {
     let node = TestNode::new();
     let driver = node.start_driver();
-    driver.signal(Signal::STOP);
+    driver.pause();
     let flags = format!("--csi-address={} --probe-timeout=2s --health-port=PORT", node.socket());
     let response = start_sidecar(LIVENESSPROBE, &flags).http_get("/healthz");
     assert_eq!(response, HttpResponse { status: 500, body: "no answer within 2s".into() });

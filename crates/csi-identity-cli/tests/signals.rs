@@ -1,11 +1,12 @@
 //! Tests how `serve`, `agent`, `verify` and `kubelet` stop after a signal.
 
+use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use rustix::process::Signal;
 
-use crate::cli_process::{CliProcess, binary_path, wait_for};
+use crate::cli_process::{CliProcess, WAIT_TIMEOUT, serve_in_shell, wait_for};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 /// An unfinished gRPC call to the driver, which stays in flight until this value is dropped.
@@ -31,6 +32,7 @@ impl InFlightCall {
             }
         }
         let mut stream = UnixStream::connect(socket).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
         // The client sends SETTINGS, HEADERS that do not end the request, and PING. The response to
         // the PING proves that the server has received the call.
@@ -52,14 +54,11 @@ impl InFlightCall {
     /// Reads from the connection until these bytes have arrived.
     fn read_until(&mut self, bytes: &[u8]) {
         let mut received = Vec::new();
-        wait_for(|| {
-            let mut byte = [0];
-            while !received.ends_with(bytes) {
-                self.0.read_exact(&mut byte).unwrap();
-                received.push(byte[0]);
-            }
-            true
-        });
+        let mut byte = [0];
+        while !received.ends_with(bytes) {
+            self.0.read_exact(&mut byte).unwrap();
+            received.push(byte[0]);
+        }
     }
 }
 
@@ -144,9 +143,11 @@ fn after_sigterm_the_driver_deregisters_from_the_kubelet_before_its_in_flight_ca
 #[test]
 fn stopping_the_verify_command_also_stops_the_driver_process_under_test() {
     let node = TestNode::new();
-    let driver =
-        format!("{} serve --name disk.acme.io --vendor-version 1", binary_path().display());
-    let verify = format!("verify -e {} --command", node.socket());
+    // The run cannot end before the signal, because it waits for a driver that never gets ready.
+    let config = node.path("csi.yaml");
+    fs::write(&config, "probe: {ready: false}").unwrap();
+    let driver = serve_in_shell(&format!("--name disk.acme.io --config {config}"));
+    let verify = format!("verify -e {} --log {} --command", node.socket(), node.path("log"));
     let verify = CliProcess::start_with(&verify, |command| command.arg(driver));
     wait_for(|| UnixStream::connect(node.socket()).is_ok());
     assert_eq!(verify.stop().code, 130);

@@ -75,8 +75,9 @@ fn a_stopping_driver_removes_its_socket_file_unless_another_process_has_replaced
     assert_eq!(node.file_names("plugins/disk.acme.io"), [""; 0]);
 
     let driver = node.start_driver();
-    fs::remove_file(node.socket()).unwrap();
-    let _other_listener = UnixListener::bind(node.socket()).unwrap();
+    // The file is replaced in one step, because the driver creates a missing socket again.
+    let _other_listener = UnixListener::bind(node.path("other.sock")).unwrap();
+    fs::rename(node.path("other.sock"), node.socket()).unwrap();
     assert_eq!(driver.stop().code, 0);
     UnixStream::connect(node.socket()).unwrap();
 }
@@ -87,9 +88,8 @@ fn if_two_drivers_start_concurrently_on_the_same_socket_path_one_runs_and_the_ot
     for _ in 0..5 {
         let mut drivers = [start_serve(&node.socket()), start_serve(&node.socket())];
         wait_for(|| drivers.iter_mut().any(|driver| driver.has_exited()));
-        let [first, second] = drivers;
-        let (winner, loser) =
-            if first.stderr().contains("error") { (second, first) } else { (first, second) };
+        let [mut first, second] = drivers;
+        let (winner, loser) = if first.has_exited() { (second, first) } else { (first, second) };
         loser.wait().assert_exit(2, &[&node.socket()]);
         wait_for(|| run_cli(&format!("probe -e {}", node.socket())).code == 0);
         assert_eq!(winner.stop().code, 0);

@@ -11,11 +11,12 @@ mod unusable_pvcs;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc;
 use std::{fs, thread};
 
 use serde_json::{Value, json};
 
-use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli};
+use crate::cli_process::{CliOutput, CliProcess, ReservedPort, run_cli, temp_dir};
 
 const DRIVER: &str = "disk.acme.io";
 /// The `Date` header of the fake API server. This time differs greatly from the real time, so the
@@ -208,12 +209,14 @@ impl FakeCluster {
     /// kubeconfig is split over two files, and uses a login plugin.
     fn run_status(&self, args: &str) -> CliOutput {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let closed_port = ReservedPort::new();
         let server = |port| json!({"server": format!("http://127.0.0.1:{port}"), "insecure-skip-tls-verify": true});
         let context = |name, cluster, user| json!({"name": name, "context": {"cluster": cluster, "user": user, "namespace": "shop"}});
         let clusters = json!({
             "clusters": [
-                {"name": "up", "cluster": server(listener.local_addr().unwrap().port())},
-                {"name": "down", "cluster": server(free_port())},
+                {"name": "up", "cluster": server(address.port())},
+                {"name": "down", "cluster": server(closed_port.number())},
             ],
             "contexts": [context("up", "up", "me"), context("down", "down", "me"), context("expired", "up", "old")],
             "current-context": "up",
@@ -223,20 +226,28 @@ impl FakeCluster {
             {"name": "me", "user": {"exec": login}},
             {"name": "old", "user": {"token": "old"}},
         ]});
-        let directory = tempfile::tempdir().unwrap();
+        let directory = temp_dir();
         fs::write(directory.path().join("clusters"), clusters.to_string()).unwrap();
         fs::write(directory.path().join("users"), users.to_string()).unwrap();
         let cluster = self.clone();
+        let (stop, stopped) = mpsc::channel();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
+                if stopped.try_recv().is_ok() {
+                    return;
+                }
                 cluster.serve_request(&stream);
             }
         });
         let files = format!("{0}/clusters:{0}/users", directory.path().display());
-        CliProcess::start_with(&format!("status {args}"), |command| {
-            command.env_clear().env("KUBECONFIG", files)
+        let output = CliProcess::start_with(&format!("status {args}"), |command| {
+            command.env("KUBECONFIG", files)
         })
-        .wait()
+        .wait();
+        // The servers of all tests together would come close to the limit of open files.
+        stop.send(()).unwrap();
+        _ = TcpStream::connect(address);
+        output
     }
 
     /// Responds to one list request as an API server would. A page has two objects plus a tenth of

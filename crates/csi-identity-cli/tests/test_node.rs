@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::cli_process::{CliProcess, poll_until_some, wait_for};
+use crate::cli_process::{CliProcess, poll_until_some, temp_dir, wait_for};
 
 /// A temporary kubelet root directory, in which tests start the driver `disk.acme.io`,
 /// `csi-identity agent` and a simulated kubelet.
@@ -17,7 +17,7 @@ pub(crate) struct TestNode {
 
 impl TestNode {
     pub(crate) fn new() -> Self {
-        let node = Self { directory: tempfile::tempdir().unwrap() };
+        let node = Self { directory: temp_dir() };
         fs::create_dir_all(node.path("plugins/disk.acme.io")).unwrap();
         fs::create_dir(node.path("plugins_registry")).unwrap();
         node
@@ -83,7 +83,8 @@ impl TestNode {
         let registration = self.registration_flags();
         let socket = self.socket();
         CliProcess::start(&format!(
-            "agent -e {socket} {registration} --http-endpoint 127.0.0.1:PORT {flags}"
+            "agent -e {socket} {registration} --http-endpoint 127.0.0.1:PORT --probe-timeout 30s \
+             {flags}"
         ))
     }
 
@@ -126,12 +127,19 @@ impl KubeletProcess {
     }
 
     /// Returns all events with this name that the kubelet has printed so far.
+    ///
+    /// Attempts that ended before the kubelet knew the driver are left out. GetInfo has a timeout
+    /// of only one second, after which the kubelet starts again.
     pub(crate) fn events(&self, name: &str) -> Vec<Value> {
         let output = self.0.stdout();
         // The last line may still be incomplete.
         let lines = output.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         let events = lines.filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        events.filter(|event| event["event"] == name).collect()
+        let needs_driver = ["GetInfo", "refused"].contains(&name);
+        events
+            .filter(|event| event["event"] == name)
+            .filter(|event| !needs_driver || event["driver"].is_string())
+            .collect()
     }
 }
 

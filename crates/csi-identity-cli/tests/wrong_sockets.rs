@@ -6,10 +6,11 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 use std::thread;
 
-use crate::cli_process::{CliProcess, HttpResponse, binary_path, run_cli, wait_for};
+use crate::cli_process::{
+    CliProcess, HttpResponse, binary_path, isolated_command, run_cli, wait_for,
+};
 use crate::test_node::{TestNode, wait_for_registration_state};
 
 /// The commands that call a driver's socket, and exit with 2 if no driver responds.
@@ -96,13 +97,15 @@ fn commands_report_grpc_code_unimplemented_if_the_endpoint_is_a_registration_soc
 #[ignore = "needs root"]
 fn the_permission_error_for_a_driver_socket_of_another_user_shows_the_file_mode_and_the_uid() {
     let node = TestNode::new();
-    fs::set_permissions(node.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     let _driver = node.start_driver();
     // The binary is copied, because another user may have no access to the repository.
     let program = node.path("csi-identity");
-    assert!(Command::new("cp").arg(binary_path()).arg(&program).status().unwrap().success());
+    assert!(isolated_command("cp").arg(binary_path()).arg(&program).status().unwrap().success());
+    for name in ["", "plugins", "plugins/disk.acme.io", "csi-identity"] {
+        fs::set_permissions(node.path(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
     for command in CLIENT_COMMANDS {
-        let mut program = Command::new(&program);
+        let mut program = isolated_command(&program);
         program.args([command, "-e", &node.socket()]).uid(65534).gid(65534);
         let output = program.output().unwrap();
         let error = String::from_utf8(output.stderr).unwrap();

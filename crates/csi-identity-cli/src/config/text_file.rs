@@ -60,9 +60,14 @@ pub(super) fn find_non_ascii_space(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
-    proptest::proptest! {
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
         #[test]
         fn removing_comment_lines_from_a_json_config_file_does_not_change_its_values(value: String, comment in "[^\n]*") {
             let json = serde_json::json!({"url": format!("//{value}")});

@@ -122,6 +122,7 @@ fn replace_variables(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -150,6 +151,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
         #[test]
         fn expanding_variables_in_random_text_never_panics_and_keeps_text_without_a_dollar_sign(text in ".{0,40}") {
             let replaced = replace_with_node_variable(&text);

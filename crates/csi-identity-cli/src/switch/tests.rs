@@ -367,7 +367,8 @@ fn switch_command_adds_only_the_rbac_permissions_that_the_manifests_lack() {
 
 #[test]
 fn switch_command_adds_a_config_map_and_rbac_permissions_if_a_config_file_is_given() {
-    let file = tempfile::NamedTempFile::new().unwrap();
+    // The flags are split at spaces, so the path must not have any.
+    let file = tempfile::NamedTempFile::new_in(grpc_socket::temp_dir(0)).unwrap();
     let flags = format!("--nodes --namespace=storage --config={}", file.path().display());
     let hook = "lifecycle: {preStop: {exec: {command: [sh, -c, rm -rf /registration/a-reg.sock]}}}";
     let mut input =
