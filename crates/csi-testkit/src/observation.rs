@@ -59,7 +59,7 @@ pub struct ObserveOptions {
     /// How long to wait for each response.
     pub timeout: Duration,
     /// Whether to call each RPC only once, and to skip the tests that could disturb a driver in
-    /// production.
+    /// production. Only a call that succeeds slowly may be made a second time.
     pub gentle: bool,
     /// Whether to call the storage RPCs that the driver declares, with empty requests.
     pub empty_requests: bool,

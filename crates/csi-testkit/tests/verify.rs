@@ -112,14 +112,18 @@ async fn one_slow_call_of_controller_get_capabilities_breaks_no_rule() {
     }
 
     hide_stalls_from_timers();
-    let directory = temp_dir();
-    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
-    let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().controller(SlowOnce(true.into()));
-    let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
-    tokio::spawn(plugin.serve(listener, pending()));
-    let observation = observe(&endpoint, &ObserveOptions::default()).await.unwrap();
-    assert!(observation.plugin.controller.calls[0].took > Duration::from_secs(1));
-    let report = Report::new(&observation, Profile::Kubernetes);
-    let row = report.rows.iter().find(|row| row.rule.id == "CSI-ID-072").unwrap();
-    assert!(row.result.is_ok(), "{report}");
+    for gentle in [false, true] {
+        let directory = temp_dir();
+        let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
+        let plugin =
+            Plugin::new("disk.acme.io", "1.2.3").unwrap().controller(SlowOnce(true.into()));
+        let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
+        tokio::spawn(plugin.serve(listener, pending()));
+        let options = ObserveOptions { gentle, ..Default::default() };
+        let observation = observe(&endpoint, &options).await.unwrap();
+        assert!(observation.plugin.controller.calls[0].took > Duration::from_secs(1));
+        let report = Report::new(&observation, Profile::Kubernetes);
+        let row = report.rows.iter().find(|row| row.rule.id == "CSI-ID-072").unwrap();
+        assert!(row.result.is_ok(), "{report}");
+    }
 }

@@ -27,6 +27,10 @@ const REPEATS: u32 = 100;
 /// The approximate time that the repetitions of one RPC may take together.
 const REPEAT_TIME_BUDGET: Duration = Duration::from_millis(400);
 
+/// The duration above which even a gentle observation measures a call again. external-attacher
+/// allows one second for two calls.
+const SLOW_CALL: Duration = Duration::from_millis(500);
+
 /// How long to wait for Probe to return `ready=true`, if the driver was already running.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -129,6 +133,10 @@ pub(super) async fn observe(
     let mut client = RecordingClient::connect(target).await.map_err(io::Error::other)?;
     socket.call_each_rpc_once(&mut client).await;
     if options.gentle {
+        repeat_if_slow(&mut client, &mut socket.info).await;
+        repeat_if_slow(&mut client, &mut socket.capabilities).await;
+        repeat_if_slow(&mut client, &mut socket.probe).await;
+        repeat_if_slow(&mut client, &mut socket.controller).await;
         return Ok(socket);
     }
     socket.wait_until_ready(&mut client, ready_timeout).await;
@@ -347,6 +355,16 @@ async fn repeat_call<T: Message + Default>(
         if hangs || record.fastest().unwrap_or_default() * done > REPEAT_TIME_BUDGET {
             return;
         }
+    }
+}
+
+/// Repeats a successful but slow call once, because the delay can come from a busy machine.
+async fn repeat_if_slow<T: Message + Default>(
+    client: &mut RecordingClient<'_>,
+    record: &mut Answers<T>,
+) {
+    if record.first().is_ok() && record.fastest() > Some(SLOW_CALL) {
+        client.record_empty_call(record).await;
     }
 }
 
