@@ -269,14 +269,24 @@ impl Drop for Listener {
     }
 }
 
-/// Takes an exclusive `flock` on a directory, waiting up to [`LOCK_TIMEOUT`]. Closing the returned
-/// file releases the lock.
-fn lock_directory(directory: &Path) -> io::Result<File> {
+/// An exclusive `flock` on a directory, which ends when this value is dropped.
+struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough. A child process that another thread has just started
+        // shares the file, and so the lock, until the child calls `exec`.
+        let _ = self.0.unlock();
+    }
+}
+
+/// Takes an exclusive `flock` on a directory, waiting up to [`LOCK_TIMEOUT`].
+fn lock_directory(directory: &Path) -> io::Result<DirectoryLock> {
     let file = File::open(directory)?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match file.try_lock() {
-            Ok(()) => return Ok(file),
+            Ok(()) => return Ok(DirectoryLock(file)),
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                 thread::sleep(Duration::from_millis(1));
             }
@@ -395,5 +405,19 @@ fn link_to_final_path(hidden_path: &Path, endpoint: &Endpoint) -> Result<bool, B
         Ok(rustix::fs::renameat_with(CWD, path, CWD, hidden_path, RenameFlags::EXCHANGE).is_ok())
     } else {
         Ok(fs::hard_link(hidden_path, path).is_ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_unlocked_even_if_a_child_process_still_shares_its_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock = lock_directory(directory.path()).unwrap();
+        let _inherited_file = lock.0.try_clone().unwrap();
+        drop(lock);
+        lock_directory(directory.path()).unwrap();
     }
 }
