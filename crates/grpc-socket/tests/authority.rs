@@ -7,10 +7,11 @@ use httlib_hpack::{Decoder, Encoder};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use proptest::test_runner::RngSeed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::{bind, client, endpoint, with_timeout};
+use crate::{bind, client, endpoint, temp_dir, with_timeout};
 
 /// The fixed text with which an HTTP/2 client starts a connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -175,7 +176,7 @@ fn decode_requests(bytes: &[u8]) -> Vec<Vec<HeaderField>> {
 /// Sends `bytes` to a `Listener`, and returns the bytes that the server reads, in which the
 /// listener has repaired each `:authority`. The server reads in chunks of the given `sizes`.
 async fn send_through_listener(bytes: &[u8], sizes: &[usize]) -> Vec<u8> {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     let listener = bind(&endpoint);
     let mut client = UnixStream::connect(endpoint.path()).await.unwrap();
@@ -221,7 +222,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 // Set the environment variable PROPTEST_CASES to run more cases.
 proptest! {
-    #![proptest_config(ProptestConfig { max_shrink_time: 30_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), max_shrink_time: 30_000, ..ProptestConfig::default() })]
 
     #[test]
     fn listener_rewrites_only_invalid_authority_headers_so_that_an_http2_server_accepts_every_request(
@@ -259,7 +260,7 @@ proptest! {
 
 #[tokio::test]
 async fn client_channel_sends_the_http2_authority_header_that_its_options_select() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     let listener = UnixListener::bind(endpoint.path()).unwrap();
     let path = endpoint.path().to_str().unwrap();

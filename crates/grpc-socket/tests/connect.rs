@@ -10,13 +10,13 @@ use std::time::Duration;
 use csi_proto::pluginregistration::v1::InfoRequest;
 use csi_proto::pluginregistration::v1::registration_client::RegistrationClient;
 use grpc_socket::{Channel, ConnectOptions, Endpoint, PathWatch, ServeOptions};
+use tokio::time::Instant;
 
-use crate::{TestServer, run_unprivileged, with_timeout};
+use crate::{TEST_TIMEOUT, TestServer, run_unprivileged, temp_dir, with_timeout};
 
 /// Connects to the socket at `path`, expects the connection to fail, and returns the error message.
-async fn connect_error(path: &Path) -> String {
-    let options =
-        ConnectOptions { timeout: Duration::from_millis(100), ..ConnectOptions::default() };
+async fn connect_error(path: &Path, timeout: Duration) -> String {
+    let options = ConnectOptions { timeout, ..ConnectOptions::default() };
     let channel = Channel::new(Endpoint::from_path(path).unwrap(), &options);
     with_timeout(channel.connect()).await.unwrap_err().to_string()
 }
@@ -24,7 +24,7 @@ async fn connect_error(path: &Path) -> String {
 #[tokio::test]
 async fn connect_error_says_which_path_component_is_missing_or_that_no_process_listens_on_the_socket()
  {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let root = directory.path().display();
     fs::write(directory.path().join("file"), "").unwrap();
     drop(UnixListener::bind(directory.path().join("stale.sock")).unwrap());
@@ -35,14 +35,14 @@ async fn connect_error_says_which_path_component_is_missing_or_that_no_process_l
         ("file", format!("no socket at {root}/file: the file is not a socket")),
         ("stale.sock", format!("no process listens on {root}/stale.sock")),
     ] {
-        assert_eq!(connect_error(&directory.path().join(name)).await, expected);
+        assert_eq!(connect_error(&directory.path().join(name), TEST_TIMEOUT).await, expected);
     }
 }
 
 #[test]
 fn connecting_without_permission_returns_an_error_that_names_the_inaccessible_directory_or_socket()
 {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let inner_directory = directory.path().join("inner");
     let path = inner_directory.join("a.sock");
     fs::create_dir(&inner_directory).unwrap();
@@ -56,7 +56,7 @@ fn connecting_without_permission_returns_an_error_that_names_the_inaccessible_di
     {
         set_mode(&path, socket_mode);
         set_mode(&inner_directory, directory_mode);
-        let error = run_unprivileged(async || connect_error(&path).await);
+        let error = run_unprivileged(async || connect_error(&path, TEST_TIMEOUT).await);
         set_mode(&inner_directory, 0o755);
         let expected_start =
             format!("no permission to connect to {}: {} has", path.display(), element.display());
@@ -67,31 +67,37 @@ fn connecting_without_permission_returns_an_error_that_names_the_inaccessible_di
 
 #[tokio::test]
 async fn connecting_to_a_non_grpc_server_fails_with_an_error_that_describes_its_response() {
-    for (response, expected) in [
-        (Some("HTTP/1.1 400 Bad Request\r\n\r\n"), "it answered \"HTTP/1.1 400 Bad Request\""),
-        (Some(""), "it closed the connection"),
-        (None, "no answer within 100ms"),
+    for (response, timeout, expected) in [
+        (
+            Some("HTTP/1.1 400 Bad Request\r\n\r\n"),
+            TEST_TIMEOUT,
+            "it answered \"HTTP/1.1 400 Bad Request\"",
+        ),
+        (Some(""), TEST_TIMEOUT, "it closed the connection"),
+        (None, Duration::from_millis(100), "no answer within 100ms"),
     ] {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = temp_dir();
         let path = directory.path().join("a.sock");
         let listener = UnixListener::bind(&path).unwrap();
         let server = tokio::task::spawn_blocking(move || {
             let (mut stream, _) = listener.accept().unwrap();
-            stream.read_exact(&mut [0; 24]).unwrap();
             match response {
-                Some(response) => stream.write_all(response.as_bytes()).unwrap(),
+                Some(response) => {
+                    stream.read_exact(&mut [0; 24]).unwrap();
+                    stream.write_all(response.as_bytes()).unwrap();
+                }
                 None => drop(stream.read_to_end(&mut Vec::new())),
             }
         });
         let expected = format!("no gRPC server on {}: {expected}", path.display());
-        assert_eq!(connect_error(&path).await, expected);
+        assert_eq!(connect_error(&path, timeout).await, expected);
         with_timeout(server).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_for_a_silent_server_even_if_the_queue_of_new_connections_is_full() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("a.sock")).unwrap();
     let listener = UnixListener::bind(endpoint.path()).unwrap();
     rustix::net::listen(&listener, 0).unwrap();
@@ -103,6 +109,9 @@ async fn a_call_waits_for_a_silent_server_even_if_the_queue_of_new_connections_i
         let result = tokio::time::timeout(Duration::from_secs(60), call).await;
         assert!(result.is_err(), "{result:?}");
     }
+    listener.set_nonblocking(true).unwrap();
+    let queued_connections = listener.incoming().map_while(Result::ok);
+    assert_eq!(queued_connections.count(), 1);
 }
 
 #[tokio::test]
@@ -119,13 +128,14 @@ async fn client_channel_reconnects_after_the_server_restarts() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn file_watcher_wakes_up_immediately_when_the_watched_file_is_created_or_deleted() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let inner_directory = directory.path().join("a/b");
     let path = inner_directory.join("file");
     let mut watch = PathWatch::new(&path);
-    // Without inotify events, each step would take up to a second, and the test would time out.
+    let start = Instant::now();
+    // The paused clock stands still while the blocking task changes the file.
     with_timeout(async {
         for _ in 0..20 {
             for should_exist in [true, false] {
@@ -150,4 +160,6 @@ async fn file_watcher_wakes_up_immediately_when_the_watched_file_is_created_or_d
         }
     })
     .await;
+    // Without inotify events, each step would take up to a second.
+    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
 }

@@ -6,10 +6,11 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use grpc_socket::{BindError, BindOptions, Endpoint, Listener};
 
-use crate::{bind, endpoint, run_unprivileged};
+use crate::{bind, endpoint, run_unprivileged, temp_dir};
 
 /// Returns the names of all files in a directory, including hidden files.
 fn file_names(directory: &Path) -> Vec<String> {
@@ -19,7 +20,7 @@ fn file_names(directory: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn bind_applies_the_configured_mode_and_group_and_dropping_the_listener_removes_the_socket() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     let group = rustix::process::getegid().as_raw();
     for mode in [0o600, 0o660, 0o666] {
@@ -36,7 +37,7 @@ async fn bind_applies_the_configured_mode_and_group_and_dropping_the_listener_re
 
 #[tokio::test]
 async fn bind_replaces_an_old_socket_file_on_which_no_process_listens() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     drop(UnixListener::bind(endpoint.path()).unwrap());
     // A process that is killed during a bind leaves the hidden temporary name behind.
@@ -49,7 +50,7 @@ async fn bind_replaces_an_old_socket_file_on_which_no_process_listens() {
 #[tokio::test]
 async fn socket_in_a_kubelet_watched_directory_also_keeps_its_temporary_name_until_the_first_client_connects()
  {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     for (is_stale, has_client) in [(false, false), (false, true), (true, false), (true, true)] {
         if is_stale {
@@ -72,7 +73,7 @@ async fn socket_in_a_kubelet_watched_directory_also_keeps_its_temporary_name_unt
 
 #[tokio::test]
 async fn bind_fails_and_changes_nothing_if_the_path_is_occupied_or_its_directory_is_missing() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     let path = endpoint.path();
     let assert_bind_fails = |expected: String| {
@@ -102,7 +103,7 @@ async fn bind_fails_and_changes_nothing_if_the_path_is_occupied_or_its_directory
 
 #[test]
 fn bind_error_names_the_directory_or_the_group_for_which_the_process_lacks_permission() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     let error = |directory_mode, group| {
         let permissions = fs::Permissions::from_mode(directory_mode);
@@ -128,7 +129,7 @@ fn bind_error_names_the_directory_or_the_group_for_which_the_process_lacks_permi
 
 #[tokio::test]
 async fn dropping_a_listener_does_not_delete_the_socket_of_a_newer_listener_at_the_same_path() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     let listener = bind(&endpoint);
     fs::remove_file(endpoint.path()).unwrap();
@@ -139,10 +140,11 @@ async fn dropping_a_listener_does_not_delete_the_socket_of_a_newer_listener_at_t
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exactly_one_of_several_concurrent_binds_to_the_same_socket_path_succeeds() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = endpoint(&directory);
     for _ in 0..20 {
         drop(UnixListener::bind(endpoint.path()).unwrap());
+        let start = Instant::now();
         let binding = (0..8).map(|_| {
             let endpoint = endpoint.clone();
             tokio::spawn(async move { Listener::bind(&endpoint, &BindOptions::default()) })
@@ -151,6 +153,11 @@ async fn exactly_one_of_several_concurrent_binds_to_the_same_socket_path_succeed
         for result in binding.collect::<Vec<_>>() {
             match result.await.unwrap() {
                 Ok(listener) => listeners.push(listener),
+                // A bind gives up if a stalled thread holds the directory's lock for a second.
+                Err(BindError::Failed { reason, .. }) => {
+                    assert!(reason.contains("keeps the directory locked"), "{reason}");
+                    assert!(start.elapsed() >= Duration::from_secs(1));
+                }
                 Err(error) => assert!(matches!(error, BindError::InUse { .. }), "{error}"),
             }
         }
@@ -160,7 +167,7 @@ async fn exactly_one_of_several_concurrent_binds_to_the_same_socket_path_succeed
 
 #[tokio::test]
 async fn a_client_can_connect_as_soon_as_the_socket_file_exists() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let path = |round| directory.path().join(format!("{round}.sock"));
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {

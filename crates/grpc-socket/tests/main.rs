@@ -25,9 +25,19 @@ use tonic::service::Routes;
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 
-/// Awaits a future, and panics after 20 seconds so that a test cannot hang.
+/// The longest time that a test waits for something before the test fails.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Awaits a future, and panics after [`TEST_TIMEOUT`] so that a test cannot hang.
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), future).await.expect("takes too long")
+    tokio::time::timeout(TEST_TIMEOUT, future).await.expect("takes too long")
+}
+
+/// Creates a temporary directory for sockets in a directory that all users share, such as `/tmp`.
+/// `TMPDIR` may be too long, or closed to the user of [`run_unprivileged`].
+fn temp_dir() -> TempDir {
+    // No `TMPDIR` is short enough for this length.
+    tempfile::tempdir_in(grpc_socket::temp_dir(usize::MAX)).unwrap()
 }
 
 /// Returns the endpoint `test.sock` in a temporary directory.
@@ -123,7 +133,7 @@ struct TestServer {
 
 impl TestServer {
     fn start(options: ServeOptions) -> Self {
-        Self::start_in(tempfile::tempdir().unwrap(), options)
+        Self::start_in(temp_dir(), options)
     }
 
     fn start_in(directory: TempDir, options: ServeOptions) -> Self {

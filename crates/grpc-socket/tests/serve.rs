@@ -1,6 +1,7 @@
 //! Tests of serving on a socket: the limits for clients, the shutdown, and a deleted socket.
 
 use std::fs;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use csi_proto::pluginregistration::v1::InfoRequest;
@@ -9,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tonic::Code;
 
-use crate::{TestServer, run_unprivileged, with_timeout};
+use crate::{TEST_TIMEOUT, TestServer, run_unprivileged, with_timeout};
 
 /// Returns all bytes that the server sends on a connection before the server closes the connection.
 async fn read_until_closed(mut stream: UnixStream) -> Vec<u8> {
@@ -28,7 +29,7 @@ async fn grpc_service_can_read_the_process_id_of_its_client() {
 
 #[tokio::test]
 async fn server_shutdown_removes_the_socket_and_lets_running_calls_finish() {
-    let server = TestServer::start(ServeOptions::default());
+    let server = TestServer::start(ServeOptions { grace: TEST_TIMEOUT, ..ServeOptions::default() });
     let idle_client = server.client();
     idle_client.clone().get_info(InfoRequest {}).await.unwrap();
     let call = server.start_pending_call(Authority::Path).await;
@@ -73,9 +74,12 @@ async fn the_server_cancels_a_call_when_its_client_disconnects() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn server_disconnects_only_clients_that_exceed_max_connections_or_never_send_data_or_send_garbage()
  {
+    // The paused clock does not advance by itself while a blocking task runs.
+    let (release_clock, released) = mpsc::channel();
+    tokio::task::spawn_blocking(move || released.recv_timeout(TEST_TIMEOUT));
     let limits =
         Limits { max_connections: 2, preface_timeout: Duration::from_secs(2), ..Limits::default() };
     let server = TestServer::start(ServeOptions { limits, ..ServeOptions::default() });
@@ -86,6 +90,9 @@ async fn server_disconnects_only_clients_that_exceed_max_connections_or_never_se
     let idle_connection = connect().await.unwrap();
     // The third connection exceeds the limit, so the server closes it.
     assert_eq!(read_until_closed(connect().await.unwrap()).await, b"");
+    // After another call, the server has started the timer of the idle connection.
+    client.get_info(InfoRequest {}).await.unwrap();
+    tokio::time::advance(Duration::from_secs(2)).await;
     assert_eq!(read_until_closed(idle_connection).await, b"");
     // A new client fits under the limit again. The first client is still connected, because the
     // timeout applies only before a client's first bytes.
@@ -97,6 +104,7 @@ async fn server_disconnects_only_clients_that_exceed_max_connections_or_never_se
     let _ = with_timeout(flood.write_all(&vec![0xff; 1 << 20])).await;
     read_until_closed(flood).await;
     client.get_info(InfoRequest {}).await.unwrap();
+    release_clock.send(()).expect("takes too long");
 }
 
 #[test]
