@@ -86,7 +86,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn retry_delay_doubles_up_to_its_maximum_and_resets_when_the_driver_creates_its_socket_file()
      {
-        let directory = tempfile::tempdir().unwrap();
+        let parent = grpc_socket::temp_dir("/.tmp123456/csi.sock".len());
+        let directory = tempfile::tempdir_in(parent).unwrap();
         let path = directory.path().join("csi.sock");
         let mut backoff = Backoff::new(Endpoint::from_path(&path).unwrap());
         let mut delays = Vec::new();

@@ -4,15 +4,18 @@ use std::fs;
 use std::future::pending;
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use csi_identity::{Check, Endpoint, Listener, OnFailure, Readiness};
+use tokio::time::advance;
 use tonic::service::Routes;
 
-use crate::{RunningPlugin, eventually, new_plugin, reserve_port, wait_until};
+use crate::{
+    HeldClock, RunningPlugin, TEST_TIMEOUT, eventually, new_plugin, reserve_port, temp_dir,
+    wait_until,
+};
 
 /// Runs a driver with this one check, and returns the driver's readiness after the check's first
 /// result.
@@ -28,6 +31,13 @@ pub(crate) async fn first_check_result(check: Check) -> Readiness {
     .await;
     running.stop().await;
     result
+}
+
+/// Returns whether a process no longer exists, or is a zombie that another process has to reap. The
+/// first process of a container may never reap orphans.
+fn has_ended(pid: &str) -> bool {
+    let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else { return true };
+    status.contains("State:\tZ") && !status.contains(&format!("PPid:\t{}\n", std::process::id()))
 }
 
 /// Starts a local HTTP server that returns `status` and the body "all is well" for every request.
@@ -48,7 +58,7 @@ fn start_web_server(status: &'static str) -> String {
 #[tokio::test]
 async fn each_kind_of_health_check_passes_for_a_healthy_target_and_reports_why_an_unhealthy_one_fails()
  {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let missing = directory.path().join("missing");
     let tcp_listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let open_address = tcp_listener.local_addr().unwrap().to_string();
@@ -102,7 +112,7 @@ async fn each_kind_of_health_check_passes_for_a_healthy_target_and_reports_why_a
         (Check::grpc("/no/csi.sock".parse().unwrap()), Some("/no")),
     ] {
         let description = format!("{check:?}");
-        let result = first_check_result(check.timeout(Duration::from_secs(5))).await;
+        let result = first_check_result(check.timeout(TEST_TIMEOUT)).await;
         match (result, failure) {
             (Readiness::Ready, None) => {}
             (Readiness::Starting(reason), Some(expected)) if reason.contains(expected) => {}
@@ -127,10 +137,11 @@ fn creating_a_tcp_or_http_health_check_with_an_invalid_address_or_url_fails() {
 
 #[tokio::test]
 async fn probe_reports_ready_only_while_the_background_health_check_of_the_driver_passes() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let pool = directory.path().join("pool");
-    let with_short_interval =
-        |check: Check| check.interval(Duration::from_millis(5)).failure_threshold(2);
+    let with_short_interval = |check: Check| {
+        check.interval(Duration::from_millis(5)).timeout(TEST_TIMEOUT).failure_threshold(2)
+    };
     let waiting =
         RunningPlugin::start(new_plugin().check("pool", with_short_interval(Check::path(&pool))));
     let fatal_check = with_short_interval(Check::path(&pool)).on_failure(OnFailure::Error);
@@ -150,22 +161,24 @@ async fn probe_reports_ready_only_while_the_background_health_check_of_the_drive
     assert_eq!(error.to_string(), format!("FAILED_PRECONDITION: NOT_READY: {failure}"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_exec_health_check_that_times_out_kills_the_command_and_its_child_processes() {
-    let directory = tempfile::tempdir().unwrap();
+    let clock = HeldClock::new();
+    let directory = temp_dir();
     let pid_file = directory.path().join("pids");
     let script = format!("sleep 1000 & echo $$ $! > {}; wait", pid_file.display());
     let check = Check::exec(["sh", "-c", &script]).timeout(Duration::from_millis(200));
-    let plugin = new_plugin().check("it", check.interval(Duration::from_millis(1)));
+    let plugin = new_plugin().check("it", check);
     let readiness = plugin.readiness();
     let running = RunningPlugin::start(plugin);
 
-    let read_pids = async || fs::read_to_string(&pid_file).ok().filter(|pids| pids.ends_with('\n'));
-    for pid in eventually(read_pids).await.split_whitespace() {
-        wait_until(async || !Path::new("/proc").join(pid).exists()).await;
-    }
+    let read_pids = || fs::read_to_string(&pid_file).unwrap_or_default();
+    clock.wait_until(|| read_pids().ends_with('\n')).await;
+    assert!(!read_pids().split_whitespace().any(has_ended));
+    advance(Duration::from_millis(200)).await;
+    clock.wait_until(|| read_pids().split_whitespace().all(has_ended)).await;
     let failure = Readiness::waiting("it: no result within 200ms");
-    wait_until(async || readiness.get() == failure).await;
+    clock.wait_until(|| readiness.get() == failure).await;
     running.stop().await;
 }
 
@@ -178,7 +191,7 @@ async fn an_exec_check_with_an_endless_output_times_out() {
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
 async fn a_mount_check_fails_after_the_server_of_a_fuse_mount_has_died() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let [source, target] = ["source", "target"].map(|name| directory.path().join(name));
     fs::create_dir(&source).unwrap();
     fs::create_dir(&target).unwrap();

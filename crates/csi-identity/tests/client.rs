@@ -8,9 +8,10 @@ use csi_identity::proto::csi::v1::node_server::Node;
 use csi_identity::proto::csi::v1::{NodeGetInfoRequest, NodeGetInfoResponse};
 use csi_identity::{CallError, Client, Endpoint, Listener};
 use tokio::sync::mpsc;
+use tokio::time::advance;
 use tonic::{Request, Response, Status};
 
-use crate::{RunningPlugin, TEST_TIMEOUT, new_plugin};
+use crate::{HeldClock, RunningPlugin, TEST_TIMEOUT, new_plugin, temp_dir};
 
 /// A Node service whose NodeGetInfo never returns. It sends a message on the channel for each call.
 struct HangingNodeService(mpsc::Sender<()>);
@@ -29,7 +30,7 @@ impl Node for HangingNodeService {
 #[tokio::test]
 async fn client_returns_an_error_instead_of_panicking_if_the_driver_sends_malformed_grpc_status_details()
  {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
     let response_headers = [
@@ -43,9 +44,10 @@ async fn client_returns_an_error_instead_of_panicking_if_the_driver_sends_malfor
     assert_eq!(error.to_string(), "no answer: the driver's error cannot be read");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_returns_different_errors_for_grpc_failure_missing_socket_timeout_and_lost_connection()
  {
+    let _clock = HeldClock::new();
     let plugin_without_node = RunningPlugin::start(new_plugin());
     let error = plugin_without_node.client.node_info().await.unwrap_err();
     assert!(matches!(error, CallError::Status(_)), "{error:?}");
@@ -53,15 +55,16 @@ async fn client_returns_different_errors_for_grpc_failure_missing_socket_timeout
 
     let endpoint = plugin_without_node.endpoint.clone();
     plugin_without_node.stop().await;
-    let error = Client::new(endpoint, Duration::from_secs(1)).probe().await.unwrap_err();
+    let error = Client::new(endpoint, TEST_TIMEOUT).probe().await.unwrap_err();
     assert!(matches!(error, CallError::Connect(_)), "{error:?}");
 
     let (call_sender, mut calls) = mpsc::channel(2);
     let hanging = RunningPlugin::start(new_plugin().node(HangingNodeService(call_sender)));
     let client = Client::new(hanging.endpoint.clone(), Duration::from_millis(50));
-    let error = client.node_info().await.unwrap_err();
-    assert_eq!(error.to_string(), "no answer within 50ms");
+    let call = tokio::spawn(async move { client.node_info().await });
     calls.recv().await.unwrap();
+    advance(Duration::from_millis(50)).await;
+    assert_eq!(call.await.unwrap().unwrap_err().to_string(), "no answer within 50ms");
 
     let client = hanging.client.clone();
     let call = tokio::spawn(async move { client.node_info().await });
@@ -73,7 +76,7 @@ async fn client_returns_different_errors_for_grpc_failure_missing_socket_timeout
 
 #[tokio::test(start_paused = true)]
 async fn the_timeout_of_a_client_is_the_only_limit_for_a_driver_that_is_slow_to_accept() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let _listener = Listener::bind(&endpoint, &Default::default()).unwrap();
     let error = Client::new(endpoint, Duration::from_secs(20)).probe().await.unwrap_err();

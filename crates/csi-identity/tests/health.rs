@@ -12,11 +12,12 @@ use grpc_socket::Channel;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{advance, timeout};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
 use crate::registration::TestNode;
+use crate::{HeldClock, TEST_TIMEOUT, wait_until};
 
 /// An HTTP response, split into its status code, head and body.
 pub(crate) struct HttpResponse {
@@ -28,15 +29,28 @@ pub(crate) struct HttpResponse {
 
 /// Sends an HTTP GET request for `path` to the server at `address`, and returns the response.
 pub(crate) async fn http_get(address: SocketAddr, path: &str) -> HttpResponse {
-    let exchange = async {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
-        response
-    };
-    let response = timeout(Duration::from_secs(10), exchange).await.unwrap();
+    read_response(send_request(address, path).await).await
+}
+
+/// Sends an HTTP GET request, and returns its connection once the server is handling the request.
+pub(crate) async fn start_request(address: SocketAddr, path: &str) -> TcpStream {
+    let stream = send_request(address, path).await;
+    // The server reads its connections in order, and serves unknown paths last.
+    assert_eq!(http_get(address, "/marker").await.code, 404);
+    stream
+}
+
+/// Sends an HTTP GET request, and returns its connection.
+async fn send_request(address: SocketAddr, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream
+}
+
+pub(crate) async fn read_response(mut stream: TcpStream) -> HttpResponse {
+    let mut response = String::new();
+    timeout(TEST_TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let code = head.split(' ').nth(1).unwrap().parse().unwrap();
     HttpResponse { code, head: head.to_owned(), body: body.to_owned() }
@@ -60,7 +74,7 @@ async fn start_agent(node: &TestNode, probe_timeout: Duration) -> (SocketAddr, J
 #[tokio::test]
 async fn healthz_livez_and_readyz_return_the_http_codes_that_match_each_state_of_the_driver() {
     let node = TestNode::new();
-    let (address, _agent) = start_agent(&node, Duration::from_secs(5)).await;
+    let (address, _agent) = start_agent(&node, TEST_TIMEOUT).await;
     let codes_and_reason = async || {
         let healthz = http_get(address, "/healthz").await;
         let livez = http_get(address, "/livez").await;
@@ -75,7 +89,9 @@ async fn healthz_livez_and_readyz_return_the_http_codes_that_match_each_state_of
     let readiness = plugin.readiness();
     let running = node.serve_plugin(plugin);
     assert_eq!(codes_and_reason().await, ([200, 200, 200], "ok".into()));
-    assert!(http_get(address, "/healthz").await.head.contains("csi-driver: disk.acme.io"));
+    // The agent asks for the name in the background.
+    let name_header = "csi-driver: disk.acme.io";
+    wait_until(async || http_get(address, "/healthz").await.head.contains(name_header)).await;
     readiness.set("array", Readiness::waiting("reading volumes"));
     assert_eq!(
         codes_and_reason().await,
@@ -85,6 +101,7 @@ async fn healthz_livez_and_readyz_return_the_http_codes_that_match_each_state_of
     let broken = "FAILED_PRECONDITION: NOT_READY: array: connection refused";
     assert_eq!(codes_and_reason().await, ([500, 503, 503], broken.into()));
     running.abort();
+    running.await.unwrap_err();
     assert_eq!(codes_and_reason().await.0, [500, 503, 503]);
 
     assert_eq!(http_get(address, "/registrationz").await.code, 404);
@@ -106,7 +123,7 @@ impl Identity for FailingDriver {
 async fn a_probe_error_of_a_third_party_driver_fails_healthz_and_readyz_but_not_livez() {
     for code in [Code::FailedPrecondition, Code::Internal, Code::Unavailable] {
         let node = TestNode::new();
-        let (address, _agent) = start_agent(&node, Duration::from_secs(5)).await;
+        let (address, _agent) = start_agent(&node, TEST_TIMEOUT).await;
         let listener = Listener::bind(&node.driver_socket(), &Default::default()).unwrap();
         let driver = Routes::new(IdentityServer::new(FailingDriver(code)));
         tokio::spawn(grpc_socket::serve(listener, driver, Default::default(), pending()));
@@ -117,18 +134,21 @@ async fn a_probe_error_of_a_third_party_driver_fails_healthz_and_readyz_but_not_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_healthz_requests_cause_only_one_probe_call_to_the_driver() {
+    let _clock = HeldClock::new();
     let node = TestNode::new();
     // This socket accepts connections but never responds, so every Probe times out.
-    let _plugin = UnixListener::bind(node.driver_socket().path()).unwrap();
+    let plugin = UnixListener::bind(node.driver_socket().path()).unwrap();
     let (address, _agent) = start_agent(&node, Duration::from_millis(300)).await;
-    let mut requests = JoinSet::new();
+    let mut requests = Vec::new();
     for _ in 0..20 {
-        requests.spawn(http_get(address, "/healthz"));
+        requests.push(start_request(address, "/healthz").await);
     }
-    while let Some(response) = requests.join_next().await {
-        assert_eq!(response.unwrap().code, 500);
+    let _probe_connection = timeout(TEST_TIMEOUT, plugin.accept()).await.unwrap().unwrap();
+    advance(Duration::from_millis(300)).await;
+    for request in requests {
+        assert_eq!(read_response(request).await.code, 500);
     }
     let HttpResponse { code, body: metrics, .. } = http_get(address, "/metrics").await;
     assert_eq!(code, 200);
@@ -142,8 +162,9 @@ async fn concurrent_healthz_requests_cause_only_one_probe_call_to_the_driver() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn metrics_endpoint_counts_each_grpc_call_to_the_driver_and_includes_custom_metrics() {
+    let clock = HeldClock::new();
     let node = TestNode::new();
     let port = crate::reserve_port();
     let address = port.local_addr().unwrap();
@@ -155,7 +176,7 @@ async fn metrics_endpoint_counts_each_grpc_call_to_the_driver_and_includes_custo
     let options = Options { endpoint: node.driver_socket(), agent, ..Options::default() };
     let _running = tokio::spawn(plugin.run_until(options, pending()));
     // Once the registration socket exists, the agent has made all its calls to the driver.
-    node.get_info().await;
+    clock.wait_until(|| node.registration_socket().exists()).await;
     let channel = Channel::new(node.driver_socket(), &Default::default());
     let mut controller = ControllerClient::new(metrics.count(channel));
     controller.create_volume(tonic::Request::new(Default::default())).await.unwrap_err();

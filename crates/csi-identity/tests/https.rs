@@ -5,7 +5,6 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
 use csi_identity::{Check, Readiness};
 use rustls::pki_types::pem::PemObject;
@@ -13,6 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
+use crate::TEST_TIMEOUT;
 use crate::checks::first_check_result;
 
 fn certificate_path(name: &str) -> PathBuf {
@@ -41,7 +41,7 @@ fn check_of_new_server(certificate: &str) -> Check {
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nall is well");
         }
     });
-    Check::http(&url).unwrap().body("is well").timeout(Duration::from_secs(10))
+    Check::http(&url).unwrap().body("is well").timeout(TEST_TIMEOUT)
 }
 
 #[tokio::test]

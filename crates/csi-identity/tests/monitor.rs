@@ -146,7 +146,11 @@ async fn readiness_monitor_keeps_calling_probe_after_the_tokio_runtime_of_one_of
 async fn healthz_returns_200_while_a_readiness_monitor_is_stuck_on_another_tokio_runtime() {
     let node = TestNode::new();
     let plugin = PausedDriver::start(&node);
-    let options = AgentOptions { http_endpoint: Some("127.0.0.1:0".into()), ..Default::default() };
+    let options = AgentOptions {
+        http_endpoint: Some("127.0.0.1:0".into()),
+        probe_timeout: TEST_TIMEOUT,
+        ..Default::default()
+    };
     let agent = Agent::bind(node.driver_socket(), options).await.unwrap();
     let monitor = agent.monitor();
     let address = agent.http_address().unwrap();

@@ -14,7 +14,9 @@ use grpc_socket::Channel;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::{Code, Request, Response, Status};
 
-use crate::{RunningPlugin, TEST_TIMEOUT, eventually, new_plugin, reserve_port, wait_until};
+use crate::{
+    RunningPlugin, TEST_TIMEOUT, eventually, new_plugin, reserve_port, temp_dir, wait_until,
+};
 
 /// A driver whose storage services return UNIMPLEMENTED for every call.
 struct EmptyDriver;
@@ -180,7 +182,7 @@ async fn an_additional_non_csi_grpc_service_responds_even_while_the_driver_is_no
 
 #[tokio::test]
 async fn running_a_driver_with_an_invalid_node_id_fails_before_its_socket_is_created() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     for (plugin, node_id, expected) in [
         (new_plugin(), "", "invalid node ID \"\": expected 1 to 256 bytes"),
@@ -266,7 +268,7 @@ impl ExampleProcess {
     fn start(name: &str, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
         let test_binary = std::env::current_exe().unwrap();
         let program = test_binary.parent().unwrap().with_file_name("examples").join(name);
-        let child = configure(&mut Command::new(&program)).spawn();
+        let child = configure(Command::new(&program).env_clear()).spawn();
         Self(child.unwrap_or_else(|error| panic!("{error}; build {} first", program.display())))
     }
 
@@ -288,7 +290,7 @@ impl Drop for ExampleProcess {
 #[tokio::test]
 async fn example_program_of_a_full_driver_serves_grpc_calls_and_removes_its_sockets_after_sigterm()
 {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let array = reserve_port();
     let driver = ExampleProcess::start("driver", |command| {
@@ -317,7 +319,7 @@ async fn example_program_of_a_full_driver_serves_grpc_calls_and_removes_its_sock
 
 #[tokio::test]
 async fn example_program_of_the_identity_service_returns_the_responses_that_the_tutorial_shows() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = temp_dir();
     let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
     let plugin = ExampleProcess::start("identity", |command| {
         command.env("CSI_ENDPOINT", endpoint.to_string())

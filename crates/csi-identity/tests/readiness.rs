@@ -54,16 +54,22 @@ async fn a_fault_of_the_agent_reaches_its_monitor_without_a_probe() {
 
 #[tokio::test(start_paused = true)]
 async fn a_monitor_has_no_readiness_until_the_first_result_of_a_check() {
-    let running = RunningPlugin::start(new_plugin());
+    let plugin = new_plugin();
+    plugin.readiness().set_fault("disk", Some(Fault::Degraded("slow".into())));
+    let running = RunningPlugin::start(plugin);
     let agent = Agent::bind(running.endpoint.clone(), AgentOptions::default()).await.unwrap();
     let silent_server = reserve_port().listen(1).unwrap();
     let check = Check::http(&format!("http://{}", silent_server.local_addr().unwrap())).unwrap();
     agent.checks().replace([("array".into(), check.timeout(Duration::from_secs(2)))]);
     let monitor = agent.monitor();
     let readiness = monitor.readiness();
+    let faults = monitor.faults();
     let start = Instant::now();
     tokio::spawn(agent.run_until(pending()));
     tokio::spawn(async move { monitor.keep_probing(Duration::from_secs(60)).await });
+    // The fault shows that the monitor has received the response of Probe.
+    wait_until(async || faults.borrow().is_some()).await;
+    assert_eq!(*readiness.borrow(), None);
     wait_until(async || readiness.borrow().is_some()).await;
-    assert!(start.elapsed() >= Duration::from_secs(2));
+    assert_eq!(start.elapsed().as_secs(), 2);
 }

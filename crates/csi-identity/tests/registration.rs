@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::{TEST_TIMEOUT, wait_until};
+use crate::{HeldClock, TEST_TIMEOUT, temp_dir, wait_until};
 
 /// A simulated Kubernetes node: a temporary kubelet directory, with methods that start a driver or
 /// an agent and that make the kubelet's calls.
@@ -33,7 +33,7 @@ struct RunningAgent {
 
 impl TestNode {
     pub(crate) fn new() -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = temp_dir();
         fs::create_dir(directory.path().join("plugins_registry")).unwrap();
         fs::create_dir(directory.path().join("plugins")).unwrap();
         Self { directory }
@@ -47,7 +47,7 @@ impl TestNode {
         Endpoint::from_path(self.path("plugins/csi.sock")).unwrap()
     }
 
-    fn registration_socket(&self) -> PathBuf {
+    pub(crate) fn registration_socket(&self) -> PathBuf {
         self.path("plugins_registry/disk.acme.io-reg.sock")
     }
 
@@ -66,6 +66,9 @@ impl TestNode {
     pub(crate) fn agent_options(&self) -> AgentOptions {
         AgentOptions {
             register: true,
+            timeout: TEST_TIMEOUT,
+            // This timer changes the status, so it must outlast every wait of a test.
+            expect_kubelet_within: 10 * TEST_TIMEOUT,
             plugin_registration_path: self.path("plugins_registry"),
             ..AgentOptions::default()
         }
@@ -214,11 +217,13 @@ async fn a_second_registrar_reports_that_the_registration_socket_is_in_use() {
     assert!(status.reason.contains("another registrar"), "{status}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_kubelet_gets_a_response_although_its_refusal_removes_the_socket() {
+    let clock = HeldClock::new();
     let node = TestNode::new();
     let _plugin = node.serve_plugin_with_node_id("node-1");
     let _agent = node.start_agent(node.agent_options()).await;
+    clock.wait_until(|| node.registration_socket().exists()).await;
     let (_, mut kubelet) = node.get_info().await;
     let refusal = RegistrationStatus { plugin_registered: false, error: "node is full".into() };
     let response = timeout(TEST_TIMEOUT, kubelet.notify_registration_status(refusal)).await;

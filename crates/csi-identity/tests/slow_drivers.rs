@@ -3,21 +3,22 @@
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
 use csi_identity::proto::csi::v1::node_server::{Node as NodeService, NodeServer};
 use csi_identity::proto::csi::v1::*;
 use csi_identity::{Agent, AgentOptions, Listener, Readiness, RegistrationState, ServeOptions};
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, advance, sleep, timeout};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use crate::health::http_get;
+use crate::health::{http_get, read_response, start_request};
 use crate::registration::TestNode;
-use crate::{TEST_TIMEOUT, eventually, wait_until};
+use crate::{HeldClock, TEST_TIMEOUT, eventually, wait_until};
 
 /// The way in which one gRPC method of the test driver [`SlowDriver`] misbehaves: it is slow, or it
 /// fails.
@@ -52,13 +53,13 @@ struct SlowDriver {
 }
 
 impl SlowDriver {
-    fn start(node: &TestNode, faulty_method: &'static str, behaviour: Behaviour) -> Self {
+    fn start(node: &TestNode, faulty_method: &'static str, behaviour: Behaviour) -> FaultyCalls {
         let driver = Self { faulty_method, behaviour, call_times: Arc::default() };
         let listener = Listener::bind(&node.driver_socket(), &Default::default()).unwrap();
         let routes = Routes::new(IdentityServer::new(driver.clone()))
             .add_service(NodeServer::new(driver.clone()));
         tokio::spawn(grpc_socket::serve(listener, routes, ServeOptions::default(), pending()));
-        driver
+        FaultyCalls(driver.call_times)
     }
 
     /// Returns `response` for a call of `method`. If `method` is the one that this test driver
@@ -84,13 +85,27 @@ impl SlowDriver {
         }
         Ok(Response::new(response))
     }
+}
 
-    /// Waits for `count` calls of the gRPC method that this test driver makes slow or failing, and
-    /// returns the time from the first call to the last call.
-    async fn time_for_calls(&self, count: usize) -> Duration {
-        let last =
-            eventually(async || self.call_times.lock().unwrap().get(count - 1).copied()).await;
-        last - self.call_times.lock().unwrap()[0]
+/// The start times of the calls of a [`SlowDriver`]'s slow or failing method. Dropping this value
+/// fails the test if there was no such call.
+struct FaultyCalls(Arc<Mutex<Vec<Instant>>>);
+
+impl FaultyCalls {
+    fn count(&self) -> usize {
+        self.0.lock().unwrap().len()
+    }
+
+    /// Waits for `count` calls, and returns the time from the first call to the last call.
+    async fn time_for(&self, count: usize) -> Duration {
+        let last = eventually(async || self.0.lock().unwrap().get(count - 1).copied()).await;
+        last - self.0.lock().unwrap()[0]
+    }
+}
+
+impl Drop for FaultyCalls {
+    fn drop(&mut self) {
+        assert!(thread::panicking() || self.count() > 0, "the faulty method was never called");
     }
 }
 
@@ -143,21 +158,21 @@ async fn registration_socket_is_created_after_a_timeout_even_if_calls_to_the_dri
         [("Probe", Behaviour::Fails), ("Probe", HANGS), ("NodeGetInfo", HANGS)]
     {
         let node = TestNode::new();
-        SlowDriver::start(&node, method, behaviour);
+        let _calls = SlowDriver::start(&node, method, behaviour);
         let start = Instant::now();
         let readiness_wait = Duration::from_millis(500);
         let agent = bind_agent(&node, true).await.wait_for_readiness(readiness_wait);
         let status = agent.status().unwrap();
         tokio::spawn(agent.run_until(pending()));
         wait_until(async || status.borrow().state == RegistrationState::WaitingForKubelet).await;
-        assert!(start.elapsed() >= readiness_wait, "{method}");
+        assert!((readiness_wait..Duration::from_secs(10)).contains(&start.elapsed()), "{method}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn by_default_a_driver_that_is_not_ready_is_registered_after_30_seconds() {
     let node = TestNode::new();
-    SlowDriver::start(&node, "Probe", Behaviour::Fails);
+    let _calls = SlowDriver::start(&node, "Probe", Behaviour::Fails);
     let agent = bind_agent(&node, true).await;
     let status = agent.status().unwrap();
     tokio::spawn(agent.run_until(pending()));
@@ -175,32 +190,38 @@ async fn by_default_a_driver_that_is_not_ready_is_registered_after_30_seconds() 
 async fn kubelet_registration_retries_a_failing_call_with_growing_delays() {
     for method in ["GetPluginInfo", "Probe", "NodeGetInfo"] {
         let node = TestNode::new();
-        let driver = SlowDriver::start(&node, method, Behaviour::Fails);
+        let calls = SlowDriver::start(&node, method, Behaviour::Fails);
         tokio::spawn(bind_agent(&node, true).await.run_until(pending()));
-        assert!(driver.time_for_calls(5).await >= Duration::from_secs(3), "{method}");
+        assert!((3..10).contains(&calls.time_for(5).await.as_secs()), "{method}");
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn periodic_probe_calls_back_off_while_probe_returns_errors() {
     let node = TestNode::new();
-    let driver = SlowDriver::start(&node, "Probe", Behaviour::Fails);
+    let calls = SlowDriver::start(&node, "Probe", Behaviour::Fails);
     let monitor = bind_agent(&node, false).await.monitor();
     tokio::spawn(async move { monitor.keep_probing(Duration::from_millis(100)).await });
-    assert!(driver.time_for_calls(5).await >= Duration::from_secs(1));
+    assert!((1..10).contains(&calls.time_for(5).await.as_secs()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn slow_probe_fails_healthz_but_counts_as_ready_for_a_monitor_that_has_a_longer_timeout() {
+    let clock = HeldClock::new();
     let node = TestNode::new();
-    SlowDriver::start(&node, "Probe", Behaviour::SucceedsAfter(Duration::from_secs(2)));
+    let calls = SlowDriver::start(&node, "Probe", Behaviour::SucceedsAfter(Duration::from_secs(2)));
     let agent = bind_agent(&node, false).await;
     let address = agent.http_address().unwrap();
     let monitor = agent.monitor();
     monitor.allow_slow_probes(Duration::from_secs(60));
     tokio::spawn(agent.run_until(pending()));
-    assert_eq!(http_get(address, "/healthz").await.body, "no answer within 500ms");
-    assert_eq!(eventually(async || monitor.readiness().borrow().clone()).await, Readiness::Ready);
+    let request = start_request(address, "/healthz").await;
+    clock.wait_until(|| calls.count() > 0).await;
+    advance(Duration::from_millis(500)).await;
+    assert_eq!(read_response(request).await.body, "no answer within 500ms");
+    advance(Duration::from_millis(1500)).await;
+    clock.wait_until(|| monitor.readiness().borrow().is_some()).await;
+    assert_eq!(*monitor.readiness().borrow(), Some(Readiness::Ready));
 }
 
 /// Starts an agent that only serves HTTP, and returns the agent's address.
@@ -213,79 +234,84 @@ async fn start_health_agent(node: &TestNode, probe_timeout: Duration) -> SocketA
     address
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn healthz_does_not_wait_for_get_plugin_info_and_starts_only_one_such_call() {
+    let clock = HeldClock::new();
     let node = TestNode::new();
-    let driver = SlowDriver::start(&node, "GetPluginInfo", HANGS);
+    let calls = SlowDriver::start(&node, "GetPluginInfo", HANGS);
     let address = start_health_agent(&node, Duration::from_secs(60)).await;
     for _ in 0..5 {
         assert_eq!(http_get(address, "/healthz").await.code, 200);
-        driver.time_for_calls(1).await;
+        clock.wait_until(|| calls.count() > 0).await;
     }
-    assert_eq!(driver.call_times.lock().unwrap().len(), 1);
+    assert_eq!(calls.count(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_hanging_probe_call_does_not_fail_a_later_health_request() {
+    let clock = HeldClock::new();
     // The first delay lets the request join the call, and then leaves time for another call.
-    for (probe_timeout, delay) in [(1500, 800), (60_000, 1000)] {
+    for (probe_timeout, delay, response_time) in [(1500, 800, 700), (60_000, 1000, 0)] {
         let node = TestNode::new();
-        let driver = SlowDriver::start(&node, "Probe", Behaviour::HangsOnce);
+        let calls = SlowDriver::start(&node, "Probe", Behaviour::HangsOnce);
         let address = start_health_agent(&node, Duration::from_millis(probe_timeout)).await;
-        let first_request = tokio::spawn(http_get(address, "/livez"));
-        driver.time_for_calls(1).await;
-        // A paused clock would run out while a response is in a socket.
-        sleep(Duration::from_millis(delay)).await;
-        assert_eq!(http_get(address, "/healthz").await.code, 200, "{probe_timeout}");
-        first_request.abort();
+        let _first_request = start_request(address, "/livez").await;
+        clock.wait_until(|| calls.count() > 0).await;
+        advance(Duration::from_millis(delay)).await;
+        let request = start_request(address, "/healthz").await;
+        advance(Duration::from_millis(response_time)).await;
+        assert_eq!(read_response(request).await.code, 200, "{probe_timeout}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_registrar_that_imitates_upstream_stops_if_get_plugin_info_hangs_beyond_its_timeout() {
     let node = TestNode::new();
-    SlowDriver::start(&node, "GetPluginInfo", HANGS);
+    let calls = SlowDriver::start(&node, "GetPluginInfo", HANGS);
     let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
-    let error = agent.run_until(pending()).await.unwrap_err();
+    let running = tokio::spawn(agent.run_until(pending()));
+    wait_until(async || calls.count() > 0).await;
+    let error = running.await.unwrap().unwrap_err();
     assert!(error.to_string().contains("no answer within 1m 30s"), "{error}");
 }
 
 #[tokio::test]
 async fn a_registrar_that_imitates_upstream_stops_if_the_driver_resets_get_plugin_info() {
     let node = TestNode::new();
-    SlowDriver::start(&node, "GetPluginInfo", Behaviour::Panics);
+    let _calls = SlowDriver::start(&node, "GetPluginInfo", Behaviour::Panics);
     let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
     let error = timeout(TEST_TIMEOUT, agent.run_until(pending())).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("no answer: "), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_driver_without_probe_is_registered_without_a_wait() {
+    let clock = HeldClock::new();
     let node = TestNode::new();
-    SlowDriver::start(&node, "Probe", Behaviour::IsMissing);
+    let _calls = SlowDriver::start(&node, "Probe", Behaviour::IsMissing);
     let agent = bind_agent(&node, true).await;
     let status = agent.status().unwrap();
     tokio::spawn(agent.run_until(pending()));
-    wait_until(async || status.borrow().state == RegistrationState::WaitingForKubelet).await;
+    clock.wait_until(|| status.borrow().state == RegistrationState::WaitingForKubelet).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_registrar_that_imitates_upstream_leaves_a_failing_node_get_info_to_the_kubelet() {
     let node = TestNode::new();
-    let driver = SlowDriver::start(&node, "NodeGetInfo", Behaviour::Fails);
+    let calls = SlowDriver::start(&node, "NodeGetInfo", Behaviour::Fails);
     let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
     let status = agent.status().unwrap();
     tokio::spawn(agent.run_until(pending()));
     let start = Instant::now();
     wait_until(async || start.elapsed() > Duration::from_secs(5)).await;
     assert_eq!(status.borrow().state, RegistrationState::WaitingForKubelet);
-    assert_eq!(driver.call_times.lock().unwrap().len(), 1);
+    assert_eq!(calls.count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_node_get_info_that_then_fails_does_not_withdraw_the_registration() {
     let node = TestNode::new();
-    let driver =
+    let calls =
         SlowDriver::start(&node, "NodeGetInfo", Behaviour::FailsAfter(Duration::from_secs(6)));
     let agent = bind_agent(&node, true).await;
     let status = agent.status().unwrap();
@@ -293,25 +319,29 @@ async fn a_slow_node_get_info_that_then_fails_does_not_withdraw_the_registration
     let start = Instant::now();
     wait_until(async || start.elapsed() > Duration::from_secs(8)).await;
     assert_eq!(status.borrow().state, RegistrationState::WaitingForKubelet);
-    assert_eq!(driver.call_times.lock().unwrap().len(), 1);
+    assert_eq!(calls.count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_driver_that_keeps_closing_its_connection_is_checked_once_per_second() {
     let backend = TestNode::new();
-    let driver =
+    let calls =
         SlowDriver::start(&backend, "NodeGetInfo", Behaviour::SucceedsAfter(Duration::ZERO));
     let node = TestNode::new();
     let proxy = UnixListener::bind(node.driver_socket().path()).unwrap();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = proxy.accept().await {
             let mut server = UnixStream::connect(backend.driver_socket().path()).await.unwrap();
-            let copy = async move { copy_bidirectional(&mut client, &mut server).await };
-            tokio::spawn(timeout(Duration::from_millis(400), copy));
+            tokio::spawn(async move {
+                let copy = copy_bidirectional(&mut client, &mut server);
+                let _ = timeout(Duration::from_millis(400), copy).await;
+                // A process that another test has just forked would keep a dropped socket open.
+                let _ = client.shutdown().await;
+            });
         }
     });
     tokio::spawn(bind_agent(&node, true).await.run_until(pending()));
-    assert!(driver.time_for_calls(5).await > Duration::from_secs(3));
+    assert!((3..10).contains(&calls.time_for(5).await.as_secs()));
 }
 
 #[tokio::test]
@@ -321,17 +351,19 @@ async fn metrics_show_the_readiness_without_any_health_request() {
         (Behaviour::Fails, "csi_plugin_ready 0"),
     ] {
         let node = TestNode::new();
-        SlowDriver::start(&node, "Probe", behaviour);
+        let _calls = SlowDriver::start(&node, "Probe", behaviour);
         let address = start_health_agent(&node, TEST_TIMEOUT).await;
-        wait_until(async || http_get(address, "/metrics").await.body.contains(line)).await;
+        let metrics = async || http_get(address, "/metrics").await.body;
+        wait_until(async || metrics().await.contains("csi_plugin_answering 1")).await;
+        assert!(metrics().await.contains(line), "{line}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn periodic_probe_calls_keep_their_interval_while_probe_succeeds() {
     let node = TestNode::new();
-    let driver = SlowDriver::start(&node, "Probe", Behaviour::SucceedsAfter(Duration::ZERO));
+    let calls = SlowDriver::start(&node, "Probe", Behaviour::SucceedsAfter(Duration::ZERO));
     let monitor = bind_agent(&node, false).await.monitor();
     tokio::spawn(async move { monitor.keep_probing(Duration::from_secs(1)).await });
-    assert!(driver.time_for_calls(3).await < Duration::from_secs(3));
+    assert!(calls.time_for(3).await < Duration::from_secs(3));
 }

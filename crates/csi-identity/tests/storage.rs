@@ -330,6 +330,8 @@ async fn a_hanging_node_stage_volume_blocks_only_calls_that_change_the_same_volu
     // The caller gives up, but the volume must stay locked because the mount still hangs.
     staging.abort();
     let _ = staging.await;
+    // After a later call on the same connection, the server has seen the cancellation.
+    assert_eq!(delete("volume-2").await, Code::Ok);
     assert_eq!(delete("volume-1").await, Code::Aborted);
     plugin.stop().await;
     drop(release);

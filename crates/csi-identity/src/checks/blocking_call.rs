@@ -46,6 +46,6 @@ mod tests {
         timeout(Duration::from_millis(1), call).await.unwrap_err();
         assert!(lock.try_lock().is_err());
         drop(release);
-        drop(timeout(Duration::from_secs(10), lock.lock()).await.unwrap());
+        drop(timeout(Duration::from_secs(60), lock.lock()).await.unwrap());
     }
 }

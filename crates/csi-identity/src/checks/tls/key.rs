@@ -78,10 +78,13 @@ fn split_der(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::*;
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
         #[test]
         fn split_der_returns_the_content_of_a_complete_der_value_and_none_for_a_truncated_value(length in 0..600_u16, rest: Vec<u8>) {
             let header = match length.to_be_bytes() {
