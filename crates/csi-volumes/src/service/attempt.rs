@@ -59,7 +59,7 @@ impl<V: Volumes> ControllerService<V> {
             service: self,
             call,
             name,
-            locks: HashMap::new(),
+            locks: BTreeMap::new(),
             object: None,
         };
         attempt.lock(name)?;
@@ -144,7 +144,7 @@ struct CreationAttempt<'a, V: Volumes, T> {
     name: &'a str,
     /// The locks that this create call holds: on the requested name, on the source volume or
     /// snapshot, and on each ID that the call has looked up.
-    locks: HashMap<String, Lock>,
+    locks: BTreeMap<String, Lock>,
     /// The volume or snapshot that the driver has returned most recently in this gRPC call, if any.
     object: Option<T>,
 }
