@@ -246,17 +246,28 @@ mod tests {
         }
     }
 
-    /// Checks that forgetting an ID does not scan all remembered names. The test takes under a
-    /// second, and would take minutes with such a scan.
     #[test]
-    fn adding_50000_volumes_to_the_name_to_id_cache_takes_less_than_15_seconds() {
+    fn forgetting_a_volume_id_does_not_scan_the_name_to_id_cache() {
         let names = NameRecords::default();
-        let start = Instant::now();
-        for number in 0..50_000 {
-            let id = format!("vol-{number}");
-            names.forget_names_of_id("volume", &id);
-            store(&names, "volume", &number.to_string(), &id);
-            assert!(start.elapsed() < Duration::from_secs(15), "after {number} volumes");
+        store(&names, "volume", "a", "1");
+        // Only a scan can find a name that is missing from the index.
+        names.0.lock().by_id.clear();
+        names.forget_names_of_id("volume", "1");
+        assert_eq!(names.entry("volume", "a").record.last_id(), Some("1"));
+    }
+
+    #[test]
+    fn adding_10000_volumes_rebuilds_the_name_to_id_cache_fewer_than_20_times() {
+        let names = NameRecords::default();
+        // A rebuild drops an entry of the index that belongs to no record.
+        let marker = || IdKey { kind: "marker", id: String::new() };
+        let mut rebuilds = 0;
+        for number in 0..10_000 {
+            names.0.lock().by_id.insert(marker(), Vec::new());
+            store(&names, "volume", &number.to_string(), &format!("vol-{number}"));
+            rebuilds += u32::from(!names.0.lock().by_id.contains_key(&marker()));
+            assert!(rebuilds < 20, "after {number} volumes");
         }
+        assert!(rebuilds > 0);
     }
 }
