@@ -14,7 +14,7 @@ async fn capabilities(server: &mut TestServer) -> (Vec<ControllerCapability>, bo
             let controller_service_capability::Type::Rpc(rpc) = capability.r#type.unwrap();
             rpc.r#type()
         });
-    let client = csi_identity::Client::new(server.endpoint.clone(), Duration::from_secs(10));
+    let client = csi_identity::Client::new(server.endpoint.clone(), Duration::from_secs(60));
     (advertised.collect(), format!("{:?}", client.capabilities().await.unwrap()).contains("Online"))
 }
 

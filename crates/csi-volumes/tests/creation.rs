@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::Barrier;
 
+use super::memory_driver::Method;
 use super::*;
 
 fn request_with_capabilities(name: &str, access: &[VolumeCapability]) -> CreateVolumeRequest {
@@ -203,7 +204,7 @@ async fn a_failed_create_volume_returns_a_non_transient_error_only_if_no_volume_
     ] {
         let server = TestServer::start().await;
         server.driver.state().fault = Some(fault);
-        server.driver.state().cannot_delete = cannot_delete;
+        server.driver.state().broken_method = cannot_delete.then_some(Method::DeleteVolume);
         assert_fails(server.create(create_request("a")).await, code, "the cloud fails");
         assert_eq!(server.driver.state().volumes.len(), remaining_count);
     }
@@ -239,7 +240,7 @@ async fn delete_volume_succeeds_even_if_the_volume_is_missing_or_damaged() {
     let server = TestServer::start_with(|plugin, driver| plugin.with(unattached(driver))).await;
     server.delete("id-a").await.unwrap();
     server.create(create_request("a")).await.unwrap();
-    server.driver.state().cannot_find = true;
+    server.driver.state().broken_method = Some(Method::FindVolume);
     // Kubernetes must not assume that the volume does not exist.
     assert_fails(server.create(create_request("a")).await, Code::Unavailable, "damaged");
     server.delete("id-a").await.unwrap();
@@ -250,7 +251,7 @@ async fn delete_volume_succeeds_even_if_the_volume_is_missing_or_damaged() {
 async fn delete_volume_keeps_a_possibly_attached_volume_if_its_lookup_fails() {
     let server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
-    server.driver.state().cannot_find = true;
+    server.driver.state().broken_method = Some(Method::FindVolume);
     assert_fails(server.delete("id-a").await, Code::Internal, "damaged");
     assert_eq!(server.driver.state().volumes.len(), 1);
 }
@@ -311,6 +312,6 @@ async fn a_larger_request_does_not_grow_a_returned_clone() {
 async fn a_failed_check_of_an_existing_volume_is_transient() {
     let server = TestServer::start().await;
     server.create(create_request("a")).await.unwrap();
-    server.driver.state().cannot_check_access = true;
+    server.driver.state().broken_method = Some(Method::CheckAccess);
     assert_fails(server.create(create_request("a")).await, Code::Unavailable, "cannot check");
 }

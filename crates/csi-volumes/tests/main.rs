@@ -6,6 +6,7 @@
 mod capabilities;
 mod creation;
 mod detachment;
+mod expansion;
 mod memory_driver;
 mod random;
 mod remote;
@@ -14,6 +15,7 @@ mod stale_state;
 
 use std::collections::HashMap;
 use std::future::pending;
+use std::thread;
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::controller_client::ControllerClient;
@@ -32,6 +34,9 @@ use tonic::{Code, Status};
 use crate::memory_driver::{CreationFault, MemoryDriver};
 
 const MIB: i64 = 1 << 20;
+
+/// The most bytes that the path of a test's socket adds to the system's temporary directory.
+const MAX_ADDED_PATH_LEN: usize = 100;
 
 /// A Controller service for a [`MemoryDriver`] that runs on a Unix socket, together with a client
 /// for it.
@@ -52,7 +57,7 @@ impl TestServer {
     /// driver.
     async fn start_with(build: impl FnOnce(Plugin, MemoryDriver) -> Plugin) -> Self {
         let driver = MemoryDriver::default();
-        let socket_dir = tempfile::tempdir().unwrap();
+        let socket_dir = temp_dir();
         let plugin = build(Plugin::new("disk.acme.io", "1.2.3").unwrap(), driver.clone());
         let endpoint = Endpoint::from_path(socket_dir.path().join("csi.sock")).unwrap();
         let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
@@ -77,6 +82,19 @@ impl TestServer {
         let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
         Ok(self.client.clone().create_snapshot(request).await?.into_inner().snapshot.unwrap())
     }
+}
+
+impl Drop for TestServer {
+    fn drop(&mut self) {
+        if !thread::panicking() {
+            self.driver.state().assert_faults_have_fired();
+        }
+    }
+}
+
+/// Creates a temporary directory whose path is short enough for sockets.
+fn temp_dir() -> TempDir {
+    tempfile::tempdir_in(grpc_socket::temp_dir(MAX_ADDED_PATH_LEN)).unwrap()
 }
 
 fn service_with_all_capabilities(driver: MemoryDriver) -> ControllerService<MemoryDriver> {

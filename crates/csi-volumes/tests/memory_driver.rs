@@ -30,12 +30,35 @@ pub(crate) struct MemoryState {
     pub(crate) requests: Vec<NewVolume<StorageClassParameters>>,
     /// The fault that the next creation of a volume or snapshot simulates.
     pub(crate) fault: Option<CreationFault>,
-    /// Whether every `find_volume` fails with INTERNAL.
-    pub(crate) cannot_find: bool,
-    /// Whether every `delete_volume` fails with INTERNAL.
-    pub(crate) cannot_delete: bool,
-    /// Whether every `check_access` fails with INTERNAL.
-    pub(crate) cannot_check_access: bool,
+    /// The method that always fails with INTERNAL.
+    pub(crate) broken_method: Option<Method>,
+    has_broken_method_failed: bool,
+}
+
+impl MemoryState {
+    pub(crate) fn assert_faults_have_fired(&self) {
+        assert!(self.fault.is_none(), "the creation fault never fired");
+        if let Some(method) = self.broken_method {
+            assert!(self.has_broken_method_failed, "{method:?} was never called");
+        }
+    }
+
+    /// Returns an error with this message if `method` is the broken method.
+    fn fail_if_broken(&mut self, method: Method, message: &str) -> Result<(), Status> {
+        if self.broken_method == Some(method) {
+            self.has_broken_method_failed = true;
+            return Err(Status::internal(message));
+        }
+        Ok(())
+    }
+}
+
+/// A method of the fake driver that a test can break.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Method {
+    FindVolume,
+    DeleteVolume,
+    CheckAccess,
 }
 
 /// A way in which the fake driver misbehaves in its next creation.
@@ -80,10 +103,8 @@ impl Volumes for MemoryDriver {
     }
 
     async fn find_volume(&self, id: &str, _: &Call) -> Result<Option<Volume>, Status> {
-        let state = self.state();
-        if state.cannot_find {
-            return Err(Status::internal("damaged"));
-        }
+        let mut state = self.state();
+        state.fail_if_broken(Method::FindVolume, "damaged")?;
         Ok(state.volumes.get(id).cloned())
     }
 
@@ -117,9 +138,7 @@ impl Volumes for MemoryDriver {
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
         let mut state = self.state();
-        if state.cannot_delete {
-            return Err(Status::internal("cannot delete"));
-        }
+        state.fail_if_broken(Method::DeleteVolume, "cannot delete")?;
         state.volumes.remove(id).map(drop).ok_or_else(|| Status::internal("no such disk"))
     }
 
@@ -129,9 +148,7 @@ impl Volumes for MemoryDriver {
         _: Option<&Volume>,
         _: &Call,
     ) -> Result<(), Status> {
-        if self.state().cannot_check_access {
-            return Err(Status::internal("cannot check"));
-        }
+        self.state().fail_if_broken(Method::CheckAccess, "cannot check")?;
         match access.mount_options.first() {
             Some(option) => Err(Status::invalid_argument(format!("unknown option {option}"))),
             None => Ok(()),

@@ -34,9 +34,11 @@ use std::sync::Arc;
 
 use csi_volumes::Remote;
 
-use self::backend::{SimulatedCloud, Violation};
+use self::backend::{FiredFaults, SimulatedCloud, Violation};
 use self::plan::FaultPlan;
 use self::sidecars::{Sidecars, StartDriver};
+
+const DEFAULT_SEEDS: &str = "1-50";
 
 #[test]
 fn the_example_cloud_driver_violates_no_invariant_in_a_simulation_with_random_faults() {
@@ -61,11 +63,12 @@ fn a_minimal_driver_violates_no_invariant_in_a_random_simulation_of_a_slow_cloud
 /// Runs the cloud simulation for each random seed, and panics if any run violates an invariant. For
 /// each violated invariant, prints the event log of one simplified run.
 fn check_all_seeds(plan_for_seed: fn(u64) -> FaultPlan, start: StartDriver) {
-    let seeds = std::env::var("CLOUD_SEEDS").unwrap_or_else(|_| "1-50".to_owned());
+    let seeds = std::env::var("CLOUD_SEEDS").unwrap_or_else(|_| DEFAULT_SEEDS.to_owned());
     let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
     let mut failures = BTreeMap::<_, Vec<u64>>::new();
+    let mut faults = FiredFaults::new();
     for seed in first.parse().unwrap()..=last.parse().unwrap() {
-        let Err(violation) = run_plan(&plan_for_seed(seed), start) else { continue };
+        let Err(violation) = run_plan(&plan_for_seed(seed), start, &mut faults) else { continue };
         let seeds = failures.entry(violation.invariant).or_default();
         seeds.push(seed);
         if seeds.len() == 1 {
@@ -77,16 +80,27 @@ fn check_all_seeds(plan_for_seed: fn(u64) -> FaultPlan, start: StartDriver) {
         format!("{invariant}: {} seeds, such as {:?}", seeds.len(), &seeds[..seeds.len().min(5)])
     });
     assert!(failures.is_empty(), "{}", Vec::from_iter(summary).join("\n"));
+    // A few chosen seeds cannot reach every fault.
+    if seeds == DEFAULT_SEEDS {
+        for (place, has_fired) in faults {
+            assert!(has_fired, "the fault at {place} never fired");
+        }
+    }
 }
 
 /// Runs one simulation of the driver and the cloud with the faults in `plan`. The error is the
 /// first invariant that the run violates.
-fn run_plan(plan: &FaultPlan, start: StartDriver) -> Result<(), Violation> {
+fn run_plan(
+    plan: &FaultPlan,
+    start: StartDriver,
+    faults: &mut FiredFaults,
+) -> Result<(), Violation> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
         let backend = SimulatedCloud::new(plan);
         let sidecars = Sidecars::new(backend.clone(), plan.clone(), start);
         users::run(&sidecars).await;
+        backend.add_faults_to(faults);
         backend.take_violation()
     })
 }
@@ -95,7 +109,7 @@ fn run_plan(plan: &FaultPlan, start: StartDriver) -> Result<(), Violation> {
 /// violated.
 fn shrink(plan: FaultPlan, violation: Violation, start: StartDriver) -> (FaultPlan, Violation) {
     for simpler in plan.simpler_plans() {
-        if let Err(simpler_violation) = run_plan(&simpler, start)
+        if let Err(simpler_violation) = run_plan(&simpler, start, &mut FiredFaults::new())
             && simpler_violation.invariant == violation.invariant
         {
             return shrink(simpler, simpler_violation, start);

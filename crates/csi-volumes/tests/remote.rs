@@ -155,10 +155,14 @@ async fn expanding_an_attached_volume_fails_if_the_driver_supports_only_offline_
     let capacity_range = at_least(64 * MIB);
     let message = ControllerExpandVolumeRequest { volume_id, capacity_range, ..Default::default() };
     let expand = async || server.client.clone().controller_expand_volume(message.clone()).await;
-    attach(&driver.remote_service(), "fast/a", "node-1").await.unwrap();
+    let set_nodes = |nodes| driver.state().volumes.get_mut("fast/a").unwrap().nodes = Some(nodes);
+    set_nodes(vec!["node-1".into()]);
     assert_fails(expand().await, Code::FailedPrecondition, "node-1");
-    detach(&driver.remote_service(), "node-1").await.unwrap();
-    assert_eq!(expand().await.unwrap().get_ref().capacity_bytes, 64 * MIB);
+    // A repeated call changes nothing, so the volume may be attached again by then.
+    for nodes in [vec![], vec!["node-1".into()]] {
+        set_nodes(nodes);
+        assert_eq!(expand().await.unwrap().get_ref().capacity_bytes, 64 * MIB);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Defines a fake driver with configurable delays for tests with simulated time, and helpers that
 //! call its service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -26,6 +26,7 @@ pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 pub(crate) struct SlowDriver(Arc<Mutex<SlowDriverState>>);
 
 /// The volumes of a [`SlowDriver`], and the settings with which a test controls its behavior.
+/// Dropping this value fails the test if a delay, an error or a stale result was never used.
 #[derive(Default)]
 pub(crate) struct SlowDriverState {
     pub(crate) volumes: BTreeMap<String, Volume>,
@@ -34,6 +35,10 @@ pub(crate) struct SlowDriverState {
     /// The time for which the fake driver sleeps in each of its methods, by a short method name
     /// such as `attach`.
     delays: HashMap<&'static str, Duration>,
+    /// The methods that have not been called since the test has set their delay.
+    unused_delays: BTreeSet<&'static str>,
+    /// The names of the fields with a lasting fault that has fired.
+    fired_faults: BTreeSet<&'static str>,
     /// Whether the fake driver protects the sleeps that simulate slow methods from cancellation, by
     /// running them inside `Call::uninterrupted`.
     pub(crate) is_uninterrupted: bool,
@@ -61,6 +66,8 @@ pub(crate) struct SlowDriverState {
     pub(crate) delete_error: Option<Status>,
     /// The error that the next call of `find_volume` for a missing volume returns.
     pub(crate) missing_volume_error: Option<Status>,
+    /// The result that the next call of `expand_volume` returns instead of growing the volume.
+    pub(crate) expand_result: Option<Result<u64, Status>>,
     /// The zone in which the driver creates every volume, regardless of the request.
     pub(crate) zone: Option<Topology>,
     /// The error that the next `create_volume` returns. One second after that error, a volume in an
@@ -70,6 +77,27 @@ pub(crate) struct SlowDriverState {
     pub(crate) has_stale_lists: bool,
     /// The short names, such as `attach`, of the driver methods that have been called, in order.
     pub(crate) calls: Vec<&'static str>,
+}
+
+impl Drop for SlowDriverState {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            return;
+        }
+        assert!(self.unused_delays.is_empty(), "{:?} was never delayed", self.unused_delays);
+        for (fault, is_set) in [
+            ("stale_lookups", !self.stale_lookups.is_empty()),
+            ("attach_errors", !self.attach_errors.is_empty()),
+            ("detach_error", self.detach_error.is_some()),
+            ("delete_error", self.delete_error.is_some()),
+            ("missing_volume_error", self.missing_volume_error.is_some()),
+            ("expand_result", self.expand_result.is_some()),
+            ("creation_error", self.creation_error.is_some()),
+            ("has_stale_lists", self.has_stale_lists),
+        ] {
+            assert!(!is_set || self.fired_faults.contains(fault), "{fault} never fired");
+        }
+    }
 }
 
 pub(crate) type StringMap = HashMap<String, String>;
@@ -110,6 +138,7 @@ impl SlowDriver {
     /// Makes every later call of this driver method take `time`.
     pub(crate) fn delay(&self, method: &'static str, time: Duration) {
         self.state().delays.insert(method, time);
+        self.state().unused_delays.insert(method);
     }
 
     /// Returns how often this driver method has been called.
@@ -121,6 +150,7 @@ impl SlowDriver {
     /// method.
     async fn simulate_call(&self, method: &'static str, call: &Call) {
         self.state().calls.push(method);
+        self.state().unused_delays.remove(method);
         let wait = sleep(self.state().delays.get(method).copied().unwrap_or_default());
         let is_uninterrupted = self.state().is_uninterrupted;
         if is_uninterrupted { call.uninterrupted(wait).await } else { wait.await }
@@ -191,12 +221,16 @@ impl Volumes for SlowDriver {
     }
 
     async fn delete_volume(&self, id: &str, _: &Call) -> Result<(), Status> {
-        let SlowDriverState { volumes, ids, delete_error, .. } = &mut *self.state();
+        let SlowDriverState { volumes, ids, delete_error, fired_faults, .. } = &mut *self.state();
         volumes.remove(id);
         if let Some(ids) = ids {
             ids.retain(|_, known| known != id);
         }
-        delete_error.clone().map_or(Ok(()), Err)
+        if let Some(error) = delete_error {
+            fired_faults.insert("delete_error");
+            return Err(error.clone());
+        }
+        Ok(())
     }
 
     fn volume_context(&self, new: &NewVolume<StringMap>) -> StringMap {
@@ -230,7 +264,9 @@ impl Attachment for SlowDriver {
 
     async fn detach_volume(&self, volume: &Volume, node: &str, call: &Call) -> Result<(), Status> {
         self.simulate_call("detach", call).await;
-        if let Some(error) = self.state().detach_error.clone() {
+        let detach_error = self.state().detach_error.clone();
+        if let Some(error) = detach_error {
+            self.state().fired_faults.insert("detach_error");
             return Err(error);
         }
         if self.state().detach_ends_attach {
@@ -257,7 +293,11 @@ impl Attachment for SlowDriver {
 
 #[tonic::async_trait]
 impl Expansion for SlowDriver {
-    async fn expand_volume(&self, volume: &Volume, size: u64, _: &Call) -> Result<u64, Status> {
+    async fn expand_volume(&self, volume: &Volume, size: u64, call: &Call) -> Result<u64, Status> {
+        self.simulate_call("expand", call).await;
+        if let Some(result) = self.state().expand_result.take() {
+            return result;
+        }
         self.edit_volume(volume, |stored| stored.size = size);
         Ok(size)
     }
@@ -277,6 +317,7 @@ impl Snapshots for SlowDriver {
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {
         if self.state().has_stale_lists {
+            self.state().fired_faults.insert("has_stale_lists");
             return Ok(None);
         }
         Ok(Some(name.to_owned()))

@@ -8,6 +8,7 @@
 //! version, and a slow change adds a version that starts in the future.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::Location;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,9 @@ use tokio::time::Instant;
 use super::api::Method;
 use super::plan::FaultPlan;
 use super::sidecars::STUCK_STATUS;
+
+/// Whether each possible fault has fired, by the place in the source code that injects the fault.
+pub(super) type FiredFaults = BTreeMap<&'static Location<'static>, bool>;
 
 /// A response of the simulated cloud: a JSON body, or an HTTP error status with its message.
 type Response = Result<Value, (u16, &'static str)>;
@@ -47,6 +51,7 @@ struct CloudInner {
     state: Mutex<CloudState>,
     /// The log of all gRPC calls and cloud API requests so far, which is printed if the test fails.
     history: Mutex<Vec<String>>,
+    faults: Mutex<FiredFaults>,
     violation: Mutex<Option<Violation>>,
 }
 
@@ -119,6 +124,7 @@ impl SimulatedCloud {
             rng,
             state: Mutex::default(),
             history: Mutex::default(),
+            faults: Mutex::default(),
             violation: Mutex::default(),
         }))
     }
@@ -134,8 +140,20 @@ impl SimulatedCloud {
 
     /// Decides randomly whether a fault with this probability happens now. Faults happen only in
     /// the first part of a simulation run.
+    #[track_caller]
     pub(super) fn fault_happens(&self, probability: f64) -> bool {
-        self.0.rng.lock().f64() < probability && self.has_faults()
+        let happens = self.0.rng.lock().f64() < probability && self.has_faults();
+        if probability > 0.0 {
+            *self.0.faults.lock().entry(Location::caller()).or_default() |= happens;
+        }
+        happens
+    }
+
+    /// Adds the faults of this run to the faults of earlier runs.
+    pub(super) fn add_faults_to(&self, faults: &mut FiredFaults) {
+        for (place, has_fired) in &*self.0.faults.lock() {
+            *faults.entry(place).or_default() |= has_fired;
+        }
     }
 
     /// Returns whether the simulation is still in its first part, in which faults are injected.
