@@ -226,9 +226,10 @@ fn capture_output(
     command.stdout(stdout_file.writer()?).stderr(stderr_file.writer()?);
     daemons::set_process_group(command);
     kill_when_driver_exits(command);
+    let wait = |child| wait_or_kill(child, timeout, Instant::now);
     let status = match mount_table {
-        Some(table) => spawn_with_own_mount_table(command, table, timeout),
-        None => command.spawn().and_then(|child| wait_or_kill(child, timeout)),
+        Some(table) => spawn_with_own_mount_table(command, table, wait),
+        None => command.spawn().and_then(wait),
     };
     // The `Command` would otherwise keep the files open, and look like a daemon that still writes.
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -262,14 +263,14 @@ fn kill_when_driver_exits(command: &mut Command) {
 }
 
 /// Starts an external command that sees `table` instead of the real `/proc/mounts`, and waits for
-/// it like [`wait_or_kill`].
+/// it with `wait`.
 ///
 /// A separate thread starts the command, and must outlive it because of [`kill_when_driver_exits`].
 /// That thread has no real `/proc`, so the calling thread watches the command.
 fn spawn_with_own_mount_table(
     command: &mut Command,
     table: &str,
-    timeout: ToolTimeout,
+    wait: impl FnOnce(Child) -> io::Result<Option<ExitStatus>>,
 ) -> io::Result<Option<ExitStatus>> {
     let (child_sender, child_receiver) = mpsc::channel();
     // The calling thread holds this lock until the tool has exited.
@@ -288,7 +289,7 @@ fn spawn_with_own_mount_table(
         let _running_guard = tool_running.lock();
         thread::Builder::new().name("tool-parent".into()).spawn_scoped(scope, parent_thread)?;
         let spawn_result = child_receiver.recv().map_err(io::Error::other)?;
-        wait_or_kill(spawn_result?, timeout)
+        wait(spawn_result?)
     })
 }
 
@@ -304,12 +305,16 @@ fn stdin_from_memory(bytes: &[u8]) -> io::Result<Stdio> {
 }
 
 /// Waits for a child process, and returns its exit status. After the timeout, kills the child and
-/// its descendants, and returns `None`.
-fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<ExitStatus>> {
+/// its descendants, and returns `None`. `now` returns the current time.
+fn wait_or_kill(
+    mut child: Child,
+    timeout: ToolTimeout,
+    mut now: impl FnMut() -> Instant,
+) -> io::Result<Option<ExitStatus>> {
     let pid = Pid::from_child(&child);
     let pidfd = pidfd_open(pid, PidfdFlags::empty());
     let (ToolTimeout::Idle(duration) | ToolTimeout::Total(duration)) = timeout;
-    let mut timer_start = Instant::now();
+    let mut timer_start = now();
     let mut last_activity = 0;
     loop {
         match &pidfd {
@@ -320,12 +325,14 @@ fn wait_or_kill(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<Exi
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
+        // The time is read first, so that a stall of this thread does not count as idle time.
+        let elapsed = now() - timer_start;
         let processes = process_tree(pid);
         let activity: u64 = processes.iter().copied().map(context_switches).sum();
         if matches!(timeout, ToolTimeout::Idle(_)) && activity != last_activity {
-            timer_start = Instant::now();
+            timer_start = now();
             last_activity = activity;
-        } else if timer_start.elapsed() >= duration {
+        } else if elapsed >= duration {
             kill_process_tree(child, &processes)?;
             return Ok(None);
         }
@@ -384,6 +391,8 @@ fn context_switches(pid: Pid) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader};
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -393,38 +402,74 @@ mod tests {
         run_tool(Command::new("sh").args(["-c", script]), timeout)
     }
 
+    /// Polls until `is_done` returns true. Panics with `description` after a minute.
+    fn wait_for(description: &str, mut is_done: impl FnMut() -> bool) {
+        let start = Instant::now();
+        while !is_done() {
+            assert!(start.elapsed() < 60 * SECOND, "timed out: {description}");
+            thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// Returns a command whose child process reads the standard input until its end.
+    fn reader() -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", "cat; true"]).stdin(Stdio::piped()).stdout(Stdio::null());
+        command
+    }
+
+    /// Waits for a [`reader`] with a made-up clock, on which the reader works for a few minutes.
+    /// The clock advances only after the reader has been active.
+    fn wait_while_active(mut child: Child, timeout: ToolTimeout) -> io::Result<Option<ExitStatus>> {
+        let pid = Pid::from_child(&child);
+        let activity = || process_tree(pid).into_iter().map(context_switches).sum::<u64>();
+        let mut input = child.stdin.take();
+        let mut time = Instant::now();
+        let end = time + 300 * SECOND;
+        wait_or_kill(child, timeout, || {
+            if time < end {
+                let before = activity();
+                wait_for("the reader is active", || {
+                    input.as_ref().unwrap().write_all(b"x").unwrap();
+                    activity() > before
+                });
+                time += 60 * SECOND;
+            } else {
+                input = None;
+            }
+            time
+        })
+    }
+
+    #[test]
+    fn external_command_that_hangs_is_killed_with_an_error_that_names_the_timeout() {
+        let error = sh("exec sleep 120", ToolTimeout::Idle(SECOND / 10)).unwrap_err();
+        assert_eq!(error.message(), "sh hung for 100ms and was killed");
+    }
+
     #[test]
     fn external_command_that_hangs_is_killed_together_with_its_child_processes() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let script = format!("sleep 60 & echo $! >{}; wait", file.path().display());
-        let error = sh(&script, ToolTimeout::Idle(SECOND)).unwrap_err();
-        assert_eq!(error.message(), "sh hung for 1s and was killed");
-        let child = format!("/proc/{}/exe", fs::read_to_string(file).unwrap().trim());
-        let start = Instant::now();
-        while fs::exists(&child).unwrap_or(false) {
-            assert!(start.elapsed() < 10 * SECOND, "the child still runs");
-            thread::yield_now();
-        }
+        let mut command = Command::new("sh");
+        command.args(["-c", "sleep 120 & echo $!; wait"]).stdout(Stdio::piped());
+        let mut tool = command.spawn().unwrap();
+        let child = BufReader::new(tool.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        let is_running = || fs::read_link(format!("/proc/{child}/exe")).is_ok();
+        wait_for("the child runs", is_running);
+        assert_eq!(wait_or_kill(tool, ToolTimeout::Idle(SECOND / 10), Instant::now).unwrap(), None);
+        wait_for("the child is killed", || !is_running());
     }
 
     #[test]
     fn external_command_that_makes_progress_is_killed_only_if_its_total_run_time_is_limited() {
-        let script = "for n in $(seq 20); do sleep 0.1; done; echo done";
-        assert_eq!(sh(script, ToolTimeout::Idle(SECOND)).unwrap(), "done");
-        assert_eq!(
-            sh(script, ToolTimeout::Total(SECOND)).unwrap_err().code(),
-            Code::DeadlineExceeded
-        );
+        let status = |timeout| wait_while_active(reader().spawn().unwrap(), timeout).unwrap();
+        assert!(status(ToolTimeout::Idle(SECOND)).unwrap().success());
+        assert_eq!(status(ToolTimeout::Total(SECOND)), None);
     }
 
     #[test]
     fn active_external_command_is_not_killed_as_hung_when_it_runs_with_a_fake_mount_table() {
-        let mut command = Command::new("sh");
-        command.args(["-c", "for n in $(seq 15); do sleep 0.1; done; echo done"]);
-        assert_eq!(
-            run_with_own_mount_table(&mut command, "", ToolTimeout::Idle(SECOND)).unwrap(),
-            "done"
-        );
+        let wait = |child| wait_while_active(child, ToolTimeout::Idle(SECOND));
+        assert!(spawn_with_own_mount_table(&mut reader(), "", wait).unwrap().unwrap().success());
     }
 
     #[test]
