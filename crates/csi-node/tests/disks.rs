@@ -195,10 +195,10 @@ async fn driver_does_not_touch_a_filesystem_that_a_user_has_mounted_from_a_raw_b
 #[ignore = "needs root"]
 async fn node_expand_returns_failed_precondition_if_the_volume_is_a_partition_that_has_not_grown() {
     let mut node = Node::with_blank_disk("ext4");
-    node.timeout = Duration::from_secs(3);
     node.attach_loop_device("--partscan image");
     node.sh("addpart $(readlink disk) 1 2048 65536; ln -sf $(readlink disk)p1 disk");
     node.start_pod("pod").await;
+    node.timeout = HANG_TIMEOUT;
     // This is the only code after which the kubelet still starts the pod.
     assert_fails(node.expand("pod", 300 << 20).await, Code::FailedPrecondition, "a partition");
 }

@@ -57,8 +57,7 @@ async fn node_stage_resizes_ext4_offline_if_the_driver_lacks_the_permission_for_
 #[tokio::test]
 #[ignore = "needs root"]
 async fn ext4_is_not_resized_offline_while_it_is_mounted_elsewhere() {
-    let mut node = small_ext4("32M").await;
-    node.timeout = Duration::from_secs(3);
+    let node = small_ext4("32M").await;
     node.start_pod("pod").await;
     resize_disk(&node, "256M");
     assert_stays_small(&node, "the volume is in use at").await;

@@ -91,7 +91,7 @@ async fn node_stage_succeeds_if_another_disk_has_the_device_name_that_the_volume
 async fn node_unpublish_of_a_busy_mount_fails_and_names_the_process_that_uses_it() {
     let node = Node::with_filled_disk("ext4").await;
     node.start_pod("pod").await;
-    let shell = Command::new("sleep").arg("60").current_dir(node.path("pod")).spawn();
+    let shell = command("sleep").arg("600").current_dir(node.path("pod")).spawn();
     let shell = Container(shell.unwrap());
     let holder = format!("process {} (", shell.0.id());
     assert_fails(node.unpublish("pod").await, Code::Unavailable, &holder);

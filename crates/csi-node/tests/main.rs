@@ -18,12 +18,14 @@ mod options;
 mod sources;
 
 use std::cell::RefCell;
+use std::env;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -51,6 +53,11 @@ const FILESYSTEM_FAILURES: [(&str, &str, &str); 3] = [
     ("ext4", "", SHUTDOWN_COMMAND),
     ("ext4", "errors=remount-ro", EXT4_ERROR_COMMAND),
 ];
+
+/// The limit for waits and calls that must succeed.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time limit of the service while a test makes something hang.
+const HANG_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FS_TYPES: [&str; 2] = ["ext4", "xfs"];
 
@@ -117,7 +124,8 @@ impl Node {
     /// Creates a node whose volume is at the location that `source` returns. The fake driver
     /// reports the volume as blank, so it may be formatted.
     fn new(source: fn(&Path) -> Source) -> Self {
-        let temp_dir = tempfile::tempdir().unwrap();
+        start_logging();
+        let temp_dir = temp_dir();
         let storage = TestStorage {
             dir: temp_dir.path().to_owned(),
             source,
@@ -131,7 +139,7 @@ impl Node {
             storage,
             mount: Some(MountVolume::default()),
             mode: Mode::SingleNodeWriter,
-            timeout: Duration::from_secs(30),
+            timeout: TIMEOUT,
             devices: Vec::new(),
         }
     }
@@ -197,7 +205,7 @@ impl Node {
     /// Runs a shell script in the node's directory, and returns its output. Panics if the script
     /// fails.
     fn sh(&self, script: &str) -> String {
-        csi_node::run(Command::new("sh").args(["-ec", script]).current_dir(&self.dir)).unwrap()
+        csi_node::run(command("sh").args(["-ec", script]).current_dir(&self.dir)).unwrap()
     }
 
     /// Returns the mount points in the node's directory, relative to that directory.
@@ -304,7 +312,7 @@ impl Drop for Node {
             let _ = unmount(self.dir.path().join(point), UnmountFlags::DETACH);
         }
         for device in &self.devices {
-            let _ = Command::new("losetup").args(["--detach", device]).status();
+            let _ = command("losetup").args(["--detach", device]).status();
         }
     }
 }
@@ -316,11 +324,12 @@ impl Container {
     /// Starts a process with a private copy of all mounts, like a container that mounts the host's
     /// root directory. Returns after the process has run `script`.
     fn start(node: &Node, script: &str) -> Self {
-        let script = format!("{script}; touch {}; exec sleep 60", node.path_string("started"));
-        let mut unshare = Command::new("unshare");
+        let script = format!("{script}; exec sleep 600");
+        let mut unshare = command("unshare");
         unshare.args(["--mount", "--propagation=private", "sh", "-ec", &script]);
         let container = Self(unshare.current_dir(&node.dir).spawn().unwrap());
-        wait_for("the container starts", || fs::remove_file(node.path("started")).is_ok());
+        let name = format!("/proc/{}/comm", container.0.id());
+        wait_for("the container starts", || fs::read(&name).unwrap() == b"sleep\n");
         container
     }
 }
@@ -333,9 +342,15 @@ impl Drop for Container {
 
 thread_local!(static LOG: RefCell<Vec<u8>> = RefCell::default());
 
-/// Returns and clears what the service has logged on this test's thread. The first call in the
-/// process turns logging on.
+/// Returns and clears what the service has logged on this test's thread.
 fn take_log() -> String {
+    String::from_utf8(LOG.take()).unwrap()
+}
+
+/// Turns logging on for the process. This must precede all calls of the service, because `tracing`
+/// caches whether a message is enabled.
+fn start_logging() {
+    static STARTED: Once = Once::new();
     struct Writer;
     impl io::Write for Writer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -346,8 +361,21 @@ fn take_log() -> String {
             Ok(())
         }
     }
-    let _ = tracing_subscriber::fmt().with_writer(|| Writer).with_ansi(false).try_init();
-    String::from_utf8(LOG.take()).unwrap()
+    STARTED.call_once(|| tracing_subscriber::fmt().with_writer(|| Writer).with_ansi(false).init());
+}
+
+/// Creates a temporary directory whose path suits sockets, and needs no quoting in a script.
+fn temp_dir() -> TempDir {
+    /// The number of bytes that a test may add to `TMPDIR` for the path of a socket.
+    const SOCKET_SUFFIX_LEN: usize = 80;
+    tempfile::tempdir_in(grpc_socket::temp_dir(SOCKET_SUFFIX_LEN)).unwrap()
+}
+
+/// Returns a command that inherits no environment variable except `PATH`.
+fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().env("PATH", env::var_os("PATH").unwrap());
+    command
 }
 
 /// Returns 1 MiB of pseudo-random bytes, which are the same in every call.
@@ -364,11 +392,11 @@ fn assert_fails<T>(result: Result<T, Status>, code: Code, text: &str) {
     assert!(error.code() == code && error.message().contains(text), "{error}");
 }
 
-/// Polls until `is_done` returns true. Panics with `description` after 30 seconds.
+/// Polls until `is_done` returns true. Panics with `description` after [`TIMEOUT`].
 fn wait_for(description: &str, is_done: impl Fn() -> bool) {
     let start = Instant::now();
     while !is_done() {
-        assert!(start.elapsed() < Duration::from_secs(30), "timed out: {description}");
+        assert!(start.elapsed() < TIMEOUT, "timed out: {description}");
         thread::sleep(Duration::from_millis(5));
     }
 }

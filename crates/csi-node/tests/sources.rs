@@ -5,10 +5,9 @@ use super::*;
 /// Creates a node whose volume is a FUSE mount. `script` is the mount helper that starts the
 /// server.
 pub(super) fn node_with_fuse_share(script: &str) -> Node {
-    let mut node = Node::new(|dir| Source::mount("fuse", format!("sh#{}/server", dir.display())));
+    let node = Node::new(|dir| Source::mount("fuse", format!("sh#{}/server", dir.display())));
     fs::create_dir(node.path("export")).unwrap();
     fs::write(node.path("server"), format!("cd {}; {script}", node.path_string(""))).unwrap();
-    node.timeout = Duration::from_secs(3);
     node
 }
 
@@ -20,6 +19,16 @@ async fn node_with_filled_share() -> Node {
     );
     node.fill().await;
     node
+}
+
+/// Sends SIGSTOP to the FUSE server, and waits until all its threads have stopped.
+fn pause_server(node: &Node) {
+    let pid = node.sh("kill -STOP $(cat pid); cat pid");
+    wait_for("the server stops", || {
+        fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten().all(|thread| {
+            fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(") T "))
+        })
+    });
 }
 
 #[tokio::test]
@@ -59,9 +68,10 @@ async fn node_get_volume_stats_returns_not_found_for_an_unknown_volume_id() {
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
 async fn repeated_volume_stats_calls_on_a_hung_mount_time_out_without_leaking_threads() {
-    let node = node_with_filled_share().await;
+    let mut node = node_with_filled_share().await;
     node.start_pod("pod").await;
-    node.sh("kill -STOP $(cat pid)");
+    pause_server(&node);
+    node.timeout = HANG_TIMEOUT;
     for _ in 0..200 {
         assert_fails(
             node.total_bytes("pod").await,
@@ -77,6 +87,7 @@ async fn repeated_volume_stats_calls_on_a_hung_mount_time_out_without_leaking_th
     node.stop_pod("pod").await;
     assert!(node.mounts().is_empty());
     node.sh("kill -KILL $(cat pid)");
+    node.timeout = TIMEOUT;
     node.assert_intact().await;
 }
 
@@ -97,11 +108,18 @@ async fn node_publish_mounts_the_volume_again_after_its_fuse_server_has_died() {
 #[tokio::test]
 #[ignore = "needs root and bindfs"]
 async fn node_stage_fails_if_the_mount_helper_hangs_or_exits_without_mounting_anything() {
-    for (script, code, text) in [
-        ("while true; do sleep 0.1; done", Code::DeadlineExceeded, "mount hung for 3s"),
-        ("true", Code::Unavailable, "nothing is mounted"),
+    for (script, timeout, code, text) in [
+        (
+            "while true; do sleep 0.1; done",
+            HANG_TIMEOUT,
+            Code::DeadlineExceeded,
+            "mount hung for 3s",
+        ),
+        ("true", TIMEOUT, Code::Unavailable, "nothing is mounted"),
     ] {
-        assert_fails(node_with_fuse_share(script).stage().await, code, text);
+        let mut node = node_with_fuse_share(script);
+        node.timeout = timeout;
+        assert_fails(node.stage().await, code, text);
     }
 }
 
@@ -111,7 +129,7 @@ async fn xfs_volume_can_be_staged_and_expanded_even_if_the_mount_of_another_volu
     let other = node_with_filled_share().await;
     let mut node = Node::with_blank_disk("xfs");
     other.start_pod("pod").await;
-    other.sh("kill -STOP $(cat pid)");
+    pause_server(&other);
     let steps = async {
         node.stage().await?;
         node.sh("truncate --size=500M image; losetup --set-capacity $(readlink disk)");
@@ -148,13 +166,13 @@ async fn node_stage_succeeds_even_if_its_new_mount_reuses_the_id_of_an_earlier_m
     let mut node = Node::new(|dir| Disk::at(dir.join("disk")).into());
     node.storage.records.lock().push(Record::Used);
     node.mode = Mode::MultiNodeReaderOnly;
-    node.timeout = server.timeout;
     node.attach_loop_device(&format!("--direct-io=on {}", server.path_string("pod/image")));
     node.stage().await.unwrap();
     let other = Node::new(|dir| Source::directory(dir.join("volume")));
     other.sh("mkdir volume");
 
-    server.sh("kill -STOP $(cat pid)");
+    pause_server(&server);
+    node.timeout = HANG_TIMEOUT;
     let published = node.publish("pod", true).await;
     // The kernel gives the ID of this mount to the next mount.
     let _ = unmount(node.path("staging"), UnmountFlags::DETACH);
