@@ -266,6 +266,14 @@ impl LoopDevice {
     /// Returns the device that the image was last attached to, or `None` if this process knows of
     /// no device for the image.
     pub(crate) fn release(image: &PinnedPath) -> Result<Option<Self>, Status> {
+        Self::release_with(image, sleep)
+    }
+
+    /// Detaches an image like [`release`](Self::release), and calls `pause` to wait.
+    fn release_with(
+        image: &PinnedPath,
+        mut pause: impl FnMut(Duration),
+    ) -> Result<Option<Self>, Status> {
         let last_device = last_known_attachment(image)?.map(|attachment| attachment.device);
         let Some(device) = Self::for_image(image)? else { return Ok(last_device) };
         // The kernel detaches an autoclear device itself, and gives its number to the next image at
@@ -279,7 +287,7 @@ impl LoopDevice {
             if Self::for_image(image)?.is_none() {
                 break;
             }
-            sleep(attempt * Duration::from_millis(10));
+            pause(attempt * Duration::from_millis(10));
         }
         Ok(Some(device))
     }
@@ -395,6 +403,8 @@ fn read_file_id(image: &PinnedPath) -> Result<Option<FileId>, Status> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     /// Creates an image file of 1 MiB in a new temporary directory.
@@ -410,19 +420,31 @@ mod tests {
         LoopDevice::attach(image, settings).unwrap().0
     }
 
+    fn is_detached(image: &PinnedPath) -> bool {
+        LoopDevice::for_image(image).unwrap().is_none()
+    }
+
+    /// Polls until `is_done` returns true. Panics with `description` after a minute.
+    fn wait_for(description: &str, is_done: impl Fn() -> bool) {
+        let start = Instant::now();
+        while !is_done() {
+            assert!(start.elapsed() < Duration::from_secs(60), "timed out: {description}");
+            sleep(Duration::from_millis(1));
+        }
+    }
+
     #[test]
     #[ignore = "needs root"]
     fn detaching_a_loop_device_succeeds_even_if_another_program_briefly_has_the_device_open() {
         let (_dir, image) = create_image();
         let device = attach(&image);
-        let device_file = fs::File::open(device.path()).unwrap();
-        let other_program = std::thread::spawn(move || {
-            sleep(Duration::from_millis(50));
-            drop(device_file);
-        });
-        LoopDevice::release(&image).unwrap();
-        assert!(LoopDevice::for_image(&image).unwrap().is_none());
-        other_program.join().unwrap();
+        let mut device_file = Some(File::open(device.path()).unwrap());
+        let close_device = |_| {
+            device_file = None;
+            wait_for("the device is detached", || is_detached(&image));
+        };
+        LoopDevice::release_with(&image, close_device).unwrap();
+        assert!(device_file.is_none() && LoopDevice::for_image(&image).unwrap().is_none());
     }
 
     #[test]
@@ -434,9 +456,7 @@ mod tests {
         let device = attach(&image);
         let first_attachment = Attachment::for_image(&image).unwrap().unwrap();
         device.detach().unwrap();
-        while !device.is_free() && LoopDevice::for_image(&image).unwrap().is_some() {
-            std::thread::yield_now();
-        }
+        wait_for("the device is detached", || device.is_free() || is_detached(&image));
         let next_device = attach(&other_image);
         let found = LoopDevice::for_image(&image).unwrap();
         let is_readable = first_attachment.is_readable();

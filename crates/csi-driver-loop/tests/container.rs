@@ -14,7 +14,7 @@ const WITHOUT_HOST_PID: &str = "--mount --pid --fork --mount-proc";
 /// `kubelet` propagate to the host. `namespaces` has the flags for `unshare`, and the shell script
 /// `script` runs in the new namespaces before the driver starts.
 async fn start_in_container(namespaces: &str, script: &str) -> TestNode {
-    let temp_dir = tempfile::tempdir().unwrap();
+    let temp_dir = temp_dir();
     let dir = path_str(temp_dir.path());
     let host = "mount --bind --make-private . $PWD; cd $PWD; mkdir kubelet other";
     let kubelet = "mount --bind --make-shared kubelet kubelet";

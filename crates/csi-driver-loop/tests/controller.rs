@@ -187,7 +187,8 @@ async fn a_snapshot_can_be_restored_after_its_volume_is_deleted() {
     let image = |name: &str| node.data_dir.join("volumes").join(name);
     let original = image("pvc-1.img");
     let restored = image("pvc-2.img");
-    fs::write(&original, vec![b'x'; 4 << 20]).unwrap();
+    // If this process wrote the image, a child that another test forks could keep the file open.
+    run("sh", &["-ec", r"head -c 4194304 /dev/zero | tr '\0' x >$0", path_str(&original)]);
     finish_restore(&original);
     let snapshot = node.snapshot(&volume, "snapshot-1").await.unwrap();
     assert_eq!(node.snapshot(&volume, "snapshot-1").await.unwrap(), snapshot);

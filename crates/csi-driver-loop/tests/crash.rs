@@ -45,9 +45,12 @@ async fn a_crash_at_a_random_time_loses_no_data_and_leaks_no_mount_device_or_fil
     let target = node.path("target");
     // The duration of a round adapts to the machine, so that the kills hit every step.
     let mut duration = Duration::from_millis(300);
+    let mut random = fastrand::Rng::with_seed(1);
     for round in 0..rounds {
         let start = Instant::now();
-        let mut kill_at = Some(start + duration.mul_f64(fastrand::f64()));
+        // The first kill comes at once, so that even the fastest machine sees a crash.
+        let delay = if round == 0 { Duration::ZERO } else { duration.mul_f64(random.f64()) };
+        let mut kill_at = Some(start + delay);
         let request = || create_request(&format!("pvc-{round}"), 32 * MIB, mount_capability(""));
         let volume = retry_with_crash!(node, kill_at, node.create(request()));
         retry_with_crash!(node, kill_at, node.stage(&volume, mount_capability("")));
@@ -74,6 +77,7 @@ async fn a_crash_at_a_random_time_loses_no_data_and_leaks_no_mount_device_or_fil
         retry_with_crash!(node, kill_at, node.unstage(&volume));
         retry_with_crash!(node, kill_at, node.delete(&volume));
         if kill_at.is_some() {
+            assert!(round > 0, "the driver was not killed");
             duration = start.elapsed();
         }
         assert_eq!(node.mounts(), [""; 0], "round {round}");

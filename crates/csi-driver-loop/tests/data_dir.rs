@@ -9,7 +9,7 @@ use super::*;
 /// Starts a driver on a data directory with the volumes and snapshots that the first driver version
 /// (commit c74a3ae) has stored.
 async fn start_with_format_1() -> TestNode {
-    let temp_dir = tempfile::tempdir().unwrap();
+    let temp_dir = temp_dir();
     let data_dir = temp_dir.path().join("data");
     fs::create_dir(&data_dir).unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/format-1.tar.gz");
@@ -139,7 +139,7 @@ async fn a_second_driver_with_the_same_data_directory_is_live_but_not_ready_unti
     let mut first = TestNode::start().await;
     let reserved_port = ReservedPort::new();
     let port = reserved_port.address();
-    let temp_dir = tempfile::tempdir().unwrap();
+    let temp_dir = temp_dir();
     let second = TestNode::spawn(temp_dir, first.data_dir.clone(), &["--http-endpoint", &port]);
     let client = Client::new(second.endpoint(), TIMEOUT);
     let wait_for_readiness = async |expected| {
@@ -151,6 +151,7 @@ async fn a_second_driver_with_the_same_data_directory_is_live_but_not_ready_unti
     };
     wait_for_readiness(false).await;
     let mut stream = TcpStream::connect(&port).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
@@ -187,9 +188,9 @@ async fn driver_startup_with_1000_existing_volumes_never_runs_losetup() {
         File::create(file("img")).unwrap().set_len(1 << 20).unwrap();
         fs::write(file("json"), r#"{"fs": "ext4", "thin": true}"#).unwrap();
     }
-    node.replace_tool("losetup", &format!("echo >>{}", node.path("calls")));
+    node.wrap_tool("losetup", &format!("echo >>{}", node.path("calls")));
     node.restart();
     node.wait_until_ready().await;
-    assert!(!Path::new(&node.path("calls")).exists());
     assert_eq!(list_volume_ids(&mut node).await.len(), 1000);
+    assert!(!Path::new(&node.path("calls")).exists());
 }

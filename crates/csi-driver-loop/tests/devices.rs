@@ -70,9 +70,8 @@ async fn a_restart_detaches_an_unmounted_filesystem_but_not_a_raw_block_volume()
     let request = create_request("pvc-2", 32 * MIB, mount_capability(""));
     let filesystem = node.create(request).await.unwrap();
     node.kill();
-    let mut attach = Command::new("losetup");
-    attach.arg("--find").arg(node.image(&filesystem));
-    wait_for("the image is attached", || attach.status().unwrap().success());
+    attach_loop_device(&node.image(&filesystem)).await;
+    assert_eq!(node.devices().len(), 2);
     restart(&mut node).await;
     wait_for("only the raw block volume is attached", || node.devices() == [node.device(&block)]);
 }

@@ -99,7 +99,7 @@ async fn retrying_node_stage_finishes_growing_the_filesystem_of_a_clone_after_re
             let was_killed = node.stage(&clone, mount_capability("")).await.is_err();
             if was_killed {
                 node.kill();
-                node.replace_tool("resize2fs", &format!("{refuse}\n{resize}"));
+                node.wrap_tool("resize2fs", &format!("{refuse}\n{resize}"));
                 node.restart();
                 node.wait_until_ready().await;
                 if number == 1 {
@@ -164,6 +164,7 @@ async fn a_snapshot_of_a_raw_block_volume_that_its_user_formatted_can_be_restore
             node.create(create_request(name, 300 * MIB, block_capability())).await.unwrap();
         let image = node.data_dir.join(format!("volumes/{name}.img"));
         run(&format!("mkfs.{fs_type}"), &["-q", path_str(&image)]);
+        finish_restore(&image);
         let snapshot = node.snapshot(&volume, name).await.unwrap();
         // The StorageClass may name another filesystem than the volume contains.
         let capability = || mount_capability(if name == "other" { "ext4" } else { fs_type });

@@ -21,7 +21,7 @@ async fn create_staged_volume(node: &mut TestNode, fs_type: &str) -> (Volume, St
 
 /// Thaws the filesystem at a path, and returns whether that filesystem was frozen.
 fn thaw(path: &str) -> bool {
-    Command::new("fsfreeze").args(["--unfreeze", path]).output().unwrap().status.success()
+    command("fsfreeze").args(["--unfreeze", path]).output().unwrap().status.success()
 }
 
 /// Waits until a restarted driver has thawed all volumes that the killed driver may have left
@@ -188,13 +188,24 @@ async fn a_second_sigterm_while_a_volume_is_frozen_for_a_snapshot_unfreezes_the_
     let (volume, path) = create_staged_volume(&mut node, "ext4").await;
     let real = format!("{} \"$@\"", run("which", &["fsfreeze"]).trim());
     // The second signal ends the wait for the call, and the freeze is complete only after that.
-    let stop = "kill -TERM $PPID; sleep 0.5; kill -TERM $PPID; sleep 1";
-    node.replace_tool(
-        "fsfreeze",
-        &format!("test $1 = --freeze || exec {real}; {stop}; {real}; sleep 2"),
+    // The driver opens the image once more when it begins to thaw its volumes.
+    let script = format!(
+        r#"cd {}
+        wait_for() {{ until "$@" || ! kill -0 $PPID; do sleep 0.01; done; }}
+        if test $1 = --unfreeze; then {real} && touch thawed; exit; fi
+        image_files() {{ ls -l /proc/$PPID/fd | grep -c volumes/ext4.img; }}
+        is_thawing() {{ test $(image_files) -gt $before; }}
+        before=$(image_files)
+        kill -TERM $PPID; wait_for grep -q stopping csi.log
+        kill -TERM $PPID; wait_for is_thawing
+        {real}; wait_for test -e thawed"#,
+        node.path("")
     );
+    node.replace_tool("fsfreeze", &script);
     let _ = node.snapshot(&volume, "snapshot").await;
     node.driver.wait().unwrap();
     while waitpgid(Pid::from_child(&node.driver), WaitOptions::empty()).is_ok() {}
     assert!(!thaw(&path));
+    assert!(node.log().contains("stopped by a second signal"));
+    assert!(Path::new(&node.path("thawed")).exists());
 }

@@ -18,6 +18,7 @@ mod pools;
 mod space;
 
 use std::env;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -42,8 +43,10 @@ use tokio::net::TcpSocket;
 use tonic::{Code, Status};
 
 /// How long a test waits for the driver before the test fails.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: i64 = 1 << 20;
+/// The file that has the name of a replaced program until the driver runs the replacement.
+const UNUSED_TOOL_FILE: &str = "unused-tool";
 
 /// A running driver in a temporary directory, with clients for its CSI services.
 ///
@@ -59,27 +62,17 @@ struct TestNode {
 impl TestNode {
     /// Starts a driver whose default pool is a new directory, and waits until the driver is ready.
     async fn start() -> Self {
-        let temp_dir = tempfile::tempdir().unwrap();
+        let temp_dir = temp_dir();
         let data_dir = temp_dir.path().join("data");
         Self::start_in(temp_dir, data_dir).await
     }
 
     /// Starts a driver whose default pool is a new filesystem with the given type and size.
     async fn with_disk(fs_type: &str, size: &str) -> Self {
-        let temp_dir = tempfile::tempdir().unwrap();
+        let temp_dir = temp_dir();
         let image = temp_dir.path().join("disk.img");
         let disk = temp_dir.path().join("disk");
-        fs::create_dir(&disk).unwrap();
-        run("truncate", &["--size", size, path_str(&image)]);
-        // mkfs.btrfs inspects all mounted loop devices, and fails if another test detaches one.
-        let mut mkfs = Command::new(format!("mkfs.{fs_type}"));
-        mkfs.arg("-q").arg(&image);
-        wait_for("the disk is formatted", || mkfs.status().unwrap().success());
-        // The mount is retried, because another test's driver may be replacing the free loop
-        // device.
-        let mut mount = Command::new("mount");
-        mount.args(["-o", "loop"]).args([&image, &disk]);
-        wait_for("the disk is mounted", || mount.status().unwrap().success());
+        mount_new_disk(fs_type, size, &image, &disk).await;
         Self::start_in(temp_dir, disk).await
     }
 
@@ -95,7 +88,8 @@ impl TestNode {
     fn spawn(temp_dir: TempDir, data_dir: PathBuf, options: &[&str]) -> Self {
         let endpoint = Endpoint::from_path(temp_dir.path().join("csi.sock")).unwrap();
         let driver = spawn_driver(&endpoint, &data_dir, options);
-        let channel = Channel::new(endpoint, &ConnectOptions::default());
+        let channel =
+            Channel::new(endpoint, &ConnectOptions { timeout: TIMEOUT, ..Default::default() });
         let controller = ControllerClient::new(channel.clone());
         let node_client = NodeClient::new(channel);
         Self { temp_dir, data_dir, driver, controller, node_client }
@@ -132,8 +126,24 @@ impl TestNode {
         self.driver = spawn_driver(&self.endpoint(), &self.data_dir, options);
     }
 
-    /// Makes the driver run a shell script instead of the program `name`, such as `mount`.
+    /// Makes the driver run a shell script instead of the program `name`, such as `mount`. The
+    /// test fails if the script never runs.
     fn replace_tool(&self, name: &str, script: &str) {
+        let marker = self.path(UNUSED_TOOL_FILE);
+        self.wrap_tool(name, &format!("rm -f {marker}\n{script}"));
+        fs::write(marker, name).unwrap();
+    }
+
+    /// Panics if the last script of [`replace_tool`](Self::replace_tool) has not run.
+    fn assert_replaced_tool_has_run(&self) {
+        if let Ok(name) = fs::read_to_string(self.path(UNUSED_TOOL_FILE)) {
+            panic!("the driver has not run the replacement of {name}");
+        }
+    }
+
+    /// Replaces the program `name` with a shell script that does not have to run.
+    fn wrap_tool(&self, name: &str, script: &str) {
+        self.assert_replaced_tool_has_run();
         let bin_dir = self.temp_dir.path().join("bin");
         fs::create_dir_all(&bin_dir).unwrap();
         let tool = bin_dir.join(name);
@@ -301,13 +311,16 @@ impl Drop for TestNode {
             // The kernel detaches an autoclear device itself, and gives its number to another test.
             let autoclear_file = device.replace("/dev", "/sys/block") + "/loop/autoclear";
             if fs::read_to_string(autoclear_file).is_ok_and(|text| text.trim() == "0") {
-                let _ = Command::new("losetup").args(["--detach", &device]).status();
+                let _ = command("losetup").args(["--detach", &device]).status();
             }
         }
         for point in self.mounts().iter().rev() {
             // A frozen filesystem would keep its loop device attached.
-            let _ = Command::new("fsfreeze").args(["--unfreeze", point]).output();
+            let _ = command("fsfreeze").args(["--unfreeze", point]).output();
             let _ = unmount(&**point, UnmountFlags::DETACH);
+        }
+        if !thread::panicking() {
+            self.assert_replaced_tool_has_run();
         }
     }
 }
@@ -321,16 +334,16 @@ fn spawn_driver(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child
     let temp_dir = endpoint.path().parent().unwrap();
     let log = File::options().create(true).append(true).open(endpoint.path().with_extension("log"));
     let container = Some(temp_dir.join("container")).filter(|script| script.exists());
-    Command::new("env")
+    command("env")
         .args(container.iter().flat_map(|script| [Path::new("sh"), script]))
         .arg(env!("CARGO_BIN_EXE_csi-driver-loop"))
         .args(["--node-id", "node-1", "--endpoint", &endpoint.to_string(), "--data-dir"])
         .arg(data_dir)
         // The disk of the machine that runs the tests may be nearly full.
         .args(["--keep-free", "0"])
+        .arg(format!("--probe-timeout={}s", TIMEOUT.as_secs()))
         .args(options)
         .env("PATH", format!("{}:{}", temp_dir.join("bin").display(), env::var("PATH").unwrap()))
-        .env("RUST_BACKTRACE", "0")
         .stderr(log.unwrap())
         .process_group(0)
         .spawn()
@@ -353,9 +366,63 @@ impl ReservedPort {
     }
 }
 
+/// Creates a temporary directory whose path suits sockets, and needs no quoting in a script.
+fn temp_dir() -> TempDir {
+    /// The number of bytes that a test may add to `TMPDIR` for the path of a socket.
+    const SOCKET_SUFFIX_LEN: usize = 80;
+    tempfile::tempdir_in(grpc_socket::temp_dir(SOCKET_SUFFIX_LEN)).unwrap()
+}
+
+/// Returns a command that inherits no environment variable except `PATH`.
+fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().env("PATH", env::var_os("PATH").unwrap());
+    command
+}
+
+/// Creates a filesystem in the new file `image`, and mounts it at the new directory `dir`.
+async fn mount_new_disk(fs_type: &str, size: &str, image: &Path, dir: &Path) {
+    fs::create_dir(dir).unwrap();
+    run("truncate", &["--size", size, path_str(image)]);
+    if fs_type == "btrfs" {
+        // mkfs.btrfs inspects all mounted loop devices, and fails if another test detaches one. So
+        // it gets an empty mount table.
+        let script = "mount -t tmpfs tmpfs /proc; mkdir /proc/self; \
+                      touch /proc/mounts /proc/self/mounts; mkfs.btrfs -q $0";
+        run("unshare", &["--mount", "--propagation=private", "sh", "-ec", script, path_str(image)]);
+    } else {
+        run(&format!("mkfs.{fs_type}"), &["-q", path_str(image)]);
+    }
+    let device = attach_loop_device(image).await;
+    run("losetup", &["--direct-io=off", &device]);
+    run("mount", &["-t", fs_type, &device, path_str(dir)]);
+    // The device is in use, so the kernel detaches it only after the unmount.
+    run("losetup", &["--detach", &device]);
+}
+
+/// Attaches a file to a free loop device, and returns the device's path.
+///
+/// `losetup --find` and `mount -o loop` fail if another test's driver replaces the free device at
+/// that moment. The driver handles that race, so a separate driver stages the file as a volume.
+async fn attach_loop_device(file: &Path) -> String {
+    let temp_dir = temp_dir();
+    let data_dir = temp_dir.path().join("data");
+    let image = data_dir.join("volumes/disk.img");
+    fs::create_dir_all(data_dir.join("volumes")).unwrap();
+    fs::rename(file, &image).unwrap();
+    fs::write(image.with_extension("json"), r#"{"fs": null, "thin": true}"#).unwrap();
+    let mut node = TestNode::start_in(temp_dir, data_dir).await;
+    let volume = Volume { volume_id: "node-1/disk".into(), ..Default::default() };
+    node.stage(&volume, block_capability()).await.unwrap();
+    node.kill();
+    let device = node.devices().remove(0);
+    fs::rename(image, file).unwrap();
+    device
+}
+
 /// Runs a program, asserts that it succeeds, and returns its standard output.
 fn run(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).output().unwrap();
+    let output = command(program).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }

@@ -253,11 +253,15 @@ async fn node_publish_node_unpublish_and_volume_stats_do_not_scan_the_mount_tabl
     node.stage(&volume, mount_capability("")).await.unwrap();
     let target = node.path("target");
     let trace = node.path("trace");
-    let mut strace = Command::new("strace");
+    let mut strace = command("strace");
     strace.args(["-f", "-qq", "-e", "trace=%file", "-o", &trace]);
     let mut strace = strace.args(["-p", &node.driver.id().to_string()]).spawn().unwrap();
-    let status = format!("/proc/{}/status", node.driver.id());
-    wait_for("strace", || !fs::read_to_string(&status).unwrap().contains("TracerPid:\t0"));
+    wait_for("strace has attached to all threads", || {
+        let threads = fs::read_dir(format!("/proc/{}/task", node.driver.id())).unwrap().flatten();
+        let mut statuses =
+            threads.flat_map(|thread| fs::read_to_string(thread.path().join("status")));
+        statuses.all(|status| !status.contains("TracerPid:\t0"))
+    });
     for readonly in [false, true] {
         node.publish(&volume, mount_capability(""), &target, readonly).await.unwrap();
         usage(&mut node, &volume, &target).await;

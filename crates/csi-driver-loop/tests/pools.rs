@@ -3,6 +3,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::process::Stdio;
 
 use super::*;
 
@@ -16,8 +17,19 @@ impl MultiPoolNode {
     /// Runs a shell script in the temporary directory, and then starts a driver with the given
     /// pools. Each pool has the form `NAME=DIR`, with a path relative to the temporary directory.
     async fn start(script: &str, pools: &[&str]) -> Self {
-        let mut pools_node =
-            Self { node: TestNode::start().await, metrics_port: ReservedPort::new() };
+        Self::start_on(TestNode::start().await, script, pools).await
+    }
+
+    /// Starts a driver like [`start`](Self::start), with a new filesystem at the directory `a`.
+    async fn with_disk(fs_type: &str, script: &str, pools: &[&str]) -> Self {
+        let node = TestNode::start().await;
+        let dir = node.temp_dir.path();
+        mount_new_disk(fs_type, "400M", &dir.join("disk"), &dir.join("a")).await;
+        Self::start_on(node, script, pools).await
+    }
+
+    async fn start_on(node: TestNode, script: &str, pools: &[&str]) -> Self {
+        let mut pools_node = Self { node, metrics_port: ReservedPort::new() };
         pools_node.sh(script);
         pools_node.restart(pools).await;
         pools_node
@@ -47,6 +59,17 @@ impl MultiPoolNode {
         run(env!("CARGO_BIN_EXE_csi-driver-loop"), &arguments)
     }
 
+    /// Runs `confirm-disk`, waits until the driver uses the pool, and returns the command's output.
+    fn confirm_disk(&self, pool: &str) -> String {
+        let output = self.run_subcommand(&format!("confirm-disk {pool}"));
+        self.wait_for_metric(&format!("csi_loop_pool_up{{pool=\"{pool}\"}} 1"));
+        output
+    }
+
+    fn wait_for_metric(&self, line: &str) {
+        wait_for(line, || self.metrics().contains(line));
+    }
+
     /// Creates a raw block volume of 1 MiB in a pool.
     async fn create(&mut self, name: &str, pool: &str) -> Result<Volume, Status> {
         self.node.create(in_pool(pool, create_request(name, MIB, block_capability()))).await
@@ -55,7 +78,7 @@ impl MultiPoolNode {
     /// Returns the driver's HTTP response for `/metrics`.
     fn metrics(&self) -> String {
         let mut stream = TcpStream::connect(self.metrics_port.address()).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
@@ -97,7 +120,7 @@ impl MultiPoolNode {
             if is_shown && faults.is_none() == (state == "ready") && entries == faults.as_slice() {
                 return faults.unwrap_or_default();
             }
-            assert!(start.elapsed() < TIMEOUT * 3, "not {state}: {faults:?}");
+            assert!(start.elapsed() < TIMEOUT * 2, "not {state}: {faults:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -137,10 +160,6 @@ fn in_pool(pool: &str, mut request: CreateVolumeRequest) -> CreateVolumeRequest 
 }
 
 const TWO_POOLS: [&str; 2] = ["fast=a", "slow=b"];
-/// A shell script that mounts a new XFS filesystem at the directory `a`. The script retries,
-/// because another test's driver may be replacing the free loop device.
-const MOUNT_XFS_AT_A: &str = "mkdir a; truncate --size=400M disk; mkfs.xfs -q disk; \
-                        for try in 1 2 3; do mount -o loop disk a && break; done";
 const CREATE_POOL_DIRS: &str = "mkdir -p a/volumes b/volumes";
 
 #[tokio::test]
@@ -254,9 +273,7 @@ async fn calls_for_a_manually_removed_image_fail_until_delete_volume_or_the_conf
         pools.restart(&[]).await;
     }
     pools.node.delete(&volumes[0]).await.unwrap();
-    assert!(
-        pools.run_subcommand("confirm-disk default").contains(".\n  volumes/two is missing\nV")
-    );
+    assert!(pools.confirm_disk("default").contains(".\n  volumes/two is missing\nV"));
     for volume in &volumes {
         assert_eq!(status_code(pools.node.snapshot(volume, "monday").await), Code::NotFound);
     }
@@ -270,13 +287,17 @@ async fn create_snapshot_fails_if_the_source_image_file_is_truncated_or_another_
         let mut pools = MultiPoolNode::start("true", &[]).await;
         let volume = pools.create("one", "").await.unwrap();
         pools.sh(change);
-        let mut restore = File::create(pools.node.image(&volume)).unwrap();
-        restore.write_all(b"start").unwrap();
+        // If this process wrote the image, a child that another test forks could keep it open.
+        let image = pools.node.image(&volume);
+        let mut restore = command("sh");
+        restore.args(["-c", "exec >$0; printf start; read line"]).arg(&image);
+        let mut restore = restore.stdin(Stdio::piped()).spawn().unwrap();
+        wait_for("the restore has begun", || fs::read(&image).unwrap() == b"start");
         let error = pools.node.snapshot(&volume, "monday").await.unwrap_err();
         assert!(error.message().contains("another process is writing"), "{error}");
-        drop(restore);
+        restore.kill().and_then(|()| restore.wait()).unwrap();
         pools.restart(&[]).await;
-        pools.run_subcommand("confirm-disk default");
+        pools.confirm_disk("default");
         let error = pools.node.snapshot(&volume, "monday").await.unwrap_err();
         assert!(error.message().contains("is incomplete"), "{error}");
         assert_eq!(pools.sh("cat data/volumes/one.img"), "start");
@@ -288,9 +309,8 @@ async fn create_snapshot_fails_if_the_source_image_file_is_truncated_or_another_
 
 #[tokio::test]
 async fn a_driver_without_volumes_creates_no_files_in_the_directory_of_its_csi_socket() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let empty = tempfile::tempdir().unwrap();
-    let node = TestNode::start_in(temp_dir, empty.path().to_owned()).await;
+    let empty = temp_dir();
+    let node = TestNode::start_in(temp_dir(), empty.path().to_owned()).await;
     csi_testkit::verify(node.endpoint()).await.unwrap().assert_passed();
     assert_eq!(run("ls", &["-A", &node.path("")]), "csi.log\ncsi.sock\n");
 }
@@ -322,14 +342,15 @@ async fn volumes_can_be_created_and_deleted_in_a_pool_that_contains_an_unreadabl
 #[ignore = "needs root"]
 async fn disk_space_reserved_for_an_unusable_pool_is_not_offered_to_another_pool_on_the_same_disk()
 {
-    let script = format!("{MOUNT_XFS_AT_A}; mkdir -p a/x/volumes a/y/volumes");
-    let mut pools = MultiPoolNode::start(&script, &["fast=a/x", "slow=a/y"]).await;
+    let script = "mkdir -p a/x/volumes a/y/volumes";
+    let mut pools = MultiPoolNode::with_disk("xfs", script, &["fast=a/x", "slow=a/y"]).await;
     let volume = pools
         .node
         .create(in_pool("fast", create_request("one", 64 * MIB, block_capability())))
         .await
         .unwrap();
     pools.sh("dd if=/dev/urandom of=a/x/volumes/one.img bs=1M count=64 conv=notrunc,fsync");
+    finish_restore(Path::new(&pools.node.path("a/x/volumes/one.img")));
     pools.node.snapshot(&volume, "monday").await.unwrap();
     let before = pools.capacity("slow").await;
     pools.sh("rm a/x/generation");
@@ -345,10 +366,8 @@ async fn node_unstage_does_not_detach_a_loop_device_that_is_attached_to_a_backup
     let name = format!("pvc-{:036}", fastrand::u64(..));
     let volume = pools.create(&name, "fast").await.unwrap();
     pools.node.stage(&volume, block_capability()).await.unwrap();
-    let attach = format!(
-        "cp a/volumes/*.img .; for try in 1 2 3; do losetup --find {name}.img && break; done"
-    );
-    pools.sh(&attach);
+    pools.sh("cp a/volumes/*.img .");
+    attach_loop_device(&pools.node.temp_dir.path().join(format!("{name}.img"))).await;
     pools.restart(&TWO_POOLS).await;
     pools.wait_for_fast_state("ready").await;
     pools.node.unstage(&volume).await.unwrap();
@@ -372,11 +391,12 @@ async fn a_disk_is_reported_as_unmounted_even_if_its_mount_point_contains_an_old
 #[tokio::test]
 #[ignore = "needs root"]
 async fn the_promised_bytes_metric_includes_blocks_that_a_volume_shares_with_a_snapshot() {
-    let mut pools = MultiPoolNode::start(MOUNT_XFS_AT_A, &["fast=a"]).await;
+    let mut pools = MultiPoolNode::with_disk("xfs", "true", &["fast=a"]).await;
     let mut thin = in_pool("fast", create_request("thin", 8 * MIB, block_capability()));
     thin.parameters.insert("thin".into(), "true".into());
     let volume = pools.node.create(thin).await.unwrap();
     pools.sh("dd if=/dev/urandom of=a/volumes/thin.img bs=1M count=8 conv=notrunc,fsync");
+    finish_restore(Path::new(&pools.node.path("a/volumes/thin.img")));
     pools.node.snapshot(&volume, "monday").await.unwrap();
     pools.restart(&["fast=a"]).await;
     assert_eq!(pools.unallocated_promised_bytes("fast"), 8 * MIB);
@@ -387,13 +407,16 @@ async fn a_second_disk_with_a_duplicate_disk_id_is_not_used_until_the_confirm_di
 {
     let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &TWO_POOLS).await;
     pools.sh("cp -a a copy; mv copy b");
+    // This call makes the driver check its disks now.
+    assert_eq!(pools.capacity("slow").await, 0);
+    pools.wait_for_metric(r#"csi_loop_pool_state{pool="slow",state="failed"} 1"#);
     for _ in 0..2 {
         let error = pools.create("two", "slow").await.unwrap_err();
         assert!(error.message().contains("confirm-disk slow"), "{error}");
         assert!(pools.capacity("fast").await > 0);
         pools.restart(&TWO_POOLS).await;
     }
-    pools.run_subcommand("confirm-disk slow");
+    pools.confirm_disk("slow");
     pools.create("two", "slow").await.unwrap();
     pools.create("one", "fast").await.unwrap();
     assert_ne!(pools.sh("cat a/disk-id"), pools.sh("cat b/disk-id"));
@@ -482,7 +505,7 @@ async fn other_pools_keep_working_when_the_disk_of_one_pool_is_full_or_read_only
 #[tokio::test]
 #[ignore = "needs root"]
 async fn volumes_can_be_unstaged_after_their_disk_is_unmounted() {
-    let mut pools = MultiPoolNode::start(MOUNT_XFS_AT_A, &["fast=a"]).await;
+    let mut pools = MultiPoolNode::with_disk("xfs", "true", &["fast=a"]).await;
     let mut volumes = Vec::new();
     let uid = format!("pvc-{:035}", fastrand::u64(..));
     for (name, capability) in
@@ -512,7 +535,7 @@ async fn volumes_can_be_unstaged_after_their_disk_is_unmounted() {
 #[ignore = "needs root and bindfs"]
 async fn other_pools_and_the_metrics_endpoint_keep_working_when_the_disk_of_one_pool_hangs() {
     let mut pools = MultiPoolNode::start("mkdir a disk", &[]).await;
-    let mut bindfs = Command::new("bindfs");
+    let mut bindfs = command("bindfs");
     let mut server =
         bindfs.args(["-f", &pools.node.path("disk"), &pools.node.path("a")]).spawn().unwrap();
     wait_for("it is mounted", || !pools.node.mounts().is_empty());
@@ -554,12 +577,12 @@ async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
         "csi_loop_pool_volumes{pool=\"fast\"} 0\n".into(),
         "csi_plugin_ready 1\n".into(),
     ] {
-        wait_for(&line, || pools.metrics().contains(&line));
+        pools.wait_for_metric(&line);
     }
 
     assert_eq!(pools.unallocated_promised_bytes("slow"), 64 * MIB);
 
-    let mut list = Command::new(env!("CARGO_BIN_EXE_csi-driver-loop"));
+    let mut list = command(env!("CARGO_BIN_EXE_csi-driver-loop"));
     list.args(["list", "--endpoint", &pools.node.endpoint().to_string()]);
     let output = list.args(["--kubeconfig", &pools.node.path("none")]).output().unwrap();
     let table = String::from_utf8_lossy(&output.stdout);

@@ -30,7 +30,7 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
         run("sync", &["--file-system", &staged]);
         fs::remove_file(&file).unwrap();
         run("sync", &["--file-system", &staged]);
-        let trim = Command::new("fstrim").arg(&staged).output().unwrap();
+        let trim = command("fstrim").arg(&staged).output().unwrap();
         assert_eq!(trim.status.success(), thin, "{trim:?}");
         let allocated_bytes = allocated_bytes(&node, &volume);
         assert!(
