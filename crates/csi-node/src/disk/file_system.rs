@@ -158,7 +158,8 @@ impl FileSystem {
             run_with_own_mount_table(command, &mount_table, ToolTimeout::Idle(timeout)).map(drop)
         };
         match self {
-            Self::Ext4 => run(Command::new("resize2fs").arg(device_path)),
+            // Only the English error shows whether an offline resize can help.
+            Self::Ext4 => run(Command::new("resize2fs").env("LC_ALL", "C").arg(device_path)),
             Self::Xfs => run(Command::new("xfs_growfs").arg("-d").arg(mount_path)),
         }
     }
