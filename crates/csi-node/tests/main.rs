@@ -15,6 +15,7 @@ mod inline;
 #[cfg(feature = "virtual-machine")]
 mod machine;
 mod options;
+mod publishing;
 mod sources;
 
 use std::cell::RefCell;
@@ -87,6 +88,8 @@ struct TestStorage {
     /// A value for which `set_record` returns an error, to simulate an outage of the backend. With
     /// `None`, `set_record` always succeeds.
     refused_record: Option<Record>,
+    /// The number of times that the service has called `Storage::attach`.
+    attach_count: Arc<Mutex<usize>>,
     /// The number of times that the service has called `Storage::release` to detach the volume.
     release_count: Arc<Mutex<usize>>,
     mkfs_options: &'static str,
@@ -96,6 +99,11 @@ struct TestStorage {
 impl Storage for TestStorage {
     async fn find(&self, id: &str) -> Result<Option<Source>, Status> {
         Ok((id == "volume").then(|| (self.source)(&self.dir)))
+    }
+
+    async fn attach(&self, _: &Volume) -> Result<Source, Status> {
+        *self.attach_count.lock() += 1;
+        Ok((self.source)(&self.dir))
     }
 
     async fn release(&self, _: &str) -> Result<(), Status> {
@@ -131,6 +139,7 @@ impl Node {
             source,
             records: Arc::new(Mutex::new(vec![Record::Blank])),
             refused_record: None,
+            attach_count: Arc::default(),
             release_count: Arc::default(),
             mkfs_options: "",
         };
