@@ -194,3 +194,19 @@ async fn driver_startup_with_1000_existing_volumes_never_runs_losetup() {
     assert_eq!(list_volume_ids(&mut node).await.len(), 1000);
     assert!(!Path::new(&node.path("calls")).exists());
 }
+
+#[tokio::test]
+async fn startup_makes_images_private_unless_another_process_has_written_them() {
+    let mut node = TestNode::start().await;
+    for name in ["own", "restored"] {
+        node.create(create_request(name, MIB, block_capability())).await.unwrap();
+    }
+    node.kill();
+    let [own, restored] =
+        ["own", "restored"].map(|name| node.path(&format!("data/volumes/{name}.img")));
+    run("chmod", &["644", &own, &restored]);
+    run("touch", &["--date=1 hour", &restored]);
+    node.restart();
+    node.wait_until_ready().await;
+    assert_eq!(run("stat", &["--format=%a", &own, &restored]), "600\n644\n");
+}

@@ -595,3 +595,79 @@ async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
         "{errors}"
     );
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_thick_volume_reserves_its_size_again_only_if_overwriting_it_needs_new_blocks() {
+    const SIZE: i64 = 64 * MIB;
+    // An earlier version has not recorded which images may share blocks.
+    let from_earlier_version = r#"echo '{"fs": null, "shares_blocks": true}' >a/volumes/one.json"#;
+    for (fs_type, change, expected) in [
+        ("ext4", from_earlier_version, 1),
+        ("xfs", from_earlier_version, 2),
+        ("btrfs", "true", 1),
+        ("btrfs", "chattr -C a/volumes", 2),
+    ] {
+        let mut pools = MultiPoolNode::with_disk(fs_type, "true", &["fast=a"]).await;
+        let before = pools.capacity("fast").await;
+        let request = in_pool("fast", create_request("one", SIZE, block_capability()));
+        pools.node.create(request).await.unwrap();
+        pools.sh(change);
+        pools.restart(&["fast=a"]).await;
+        let taken = before - pools.capacity("fast").await;
+        assert!((taken - expected * SIZE).abs() < SIZE / 4, "{fs_type}, {change}: {taken}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_thin_volume_can_be_as_large_as_a_file_on_ext4_but_not_larger() {
+    // tmpfs itself accepts larger files.
+    let mut pools = MultiPoolNode::start("mkdir a; mount -t tmpfs tmpfs a", &["fast=a"]).await;
+    let maximum = (16 << 40) - 4096;
+    for (size, expected) in [(maximum + 4096, Code::OutOfRange), (maximum, Code::Ok)] {
+        let mut request = in_pool("fast", create_request("one", size, block_capability()));
+        request.parameters.insert("thin".into(), "true".into());
+        assert_eq!(status_code(pools.node.create(request).await), expected);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_read_only_disk_without_an_id_gets_an_id_when_it_becomes_writable() {
+    for create_id_file in ["true", "touch a/disk-id"] {
+        let script = format!(
+            "mkdir a; mount -t tmpfs tmpfs a; mkdir a/volumes a/snapshots; {create_id_file}; \
+             mount -o remount,bind,ro a"
+        );
+        let mut pools = MultiPoolNode::start(&script, &["fast=a"]).await;
+        assert!(pools.metrics().contains(r#"{pool="fast",state="read_only"} 1"#));
+        pools.sh("mount -o remount,bind,rw a");
+        let volume = pools.create("one", "fast").await.unwrap();
+        assert_eq!(volume.volume_id, format!("node-1/{}/one", pools.sh("cat a/disk-id").trim()));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_pool_fails_if_its_disk_refuses_writes_although_it_is_not_read_only() {
+    let mut pools = MultiPoolNode::with_disk("ext4", "true", &["fast=a"]).await;
+    pools.sh("chattr +i a/disk-id");
+    pools.restart(&["fast=a"]).await;
+    let error = pools.create("one", "fast").await.unwrap_err();
+    assert!(error.message().contains("disk-id: Operation not permitted"), "{error}");
+}
+
+#[tokio::test]
+async fn a_pool_keeps_its_id_if_the_disk_id_file_is_removed_while_the_driver_runs() {
+    let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &TWO_POOLS).await;
+    let disk = pools.sh("cat a/disk-id; rm a/disk-id");
+    // The metric changes at the end of a check, so the second check begins after the removal.
+    for count in 1..=3 {
+        let volume = pools.create(&format!("pvc-{count}"), "fast").await.unwrap();
+        assert_eq!(volume.volume_id, format!("node-1/{}/pvc-{count}", disk.trim()));
+        // A call for an absent pool makes the driver check all disks now.
+        pools.capacity("slow").await;
+        pools.wait_for_metric(&format!("csi_loop_pool_volumes{{pool=\"fast\"}} {count}"));
+    }
+}

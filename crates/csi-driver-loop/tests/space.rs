@@ -93,3 +93,28 @@ async fn node_expand_on_an_xfs_disk_needs_free_space_only_for_the_added_bytes_an
     node.expand(&volume, &node.device(&volume), 500 * MIB).await.unwrap();
     assert!(allocated_bytes(&node, &volume) >= 500 * MIB);
 }
+
+#[tokio::test]
+async fn node_expand_reserves_the_added_bytes_before_it_allocates_them() {
+    let mut node = TestNode::start().await;
+    let volume = node.create(create_request("pvc-1", MIB, block_capability())).await.unwrap();
+    let added = 1 << 60;
+    let error = node.expand(&volume, &node.path("data"), MIB + added).await.unwrap_err();
+    assert!(error.message().starts_with(&format!("{added} bytes are needed")), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_snapshot_without_space_for_a_reflink_is_a_full_copy_unless_a_raw_block_volume_is_in_use()
+{
+    for (capability, expected) in
+        [(block_capability(), Code::ResourceExhausted), (mount_capability("ext4"), Code::Ok)]
+    {
+        let mut node = TestNode::with_disk("xfs", "400M").await;
+        let volume =
+            node.create(create_request("pvc-1", 200 * MIB, capability.clone())).await.unwrap();
+        node.snapshot(&volume, "idle").await.unwrap();
+        node.stage(&volume, capability).await.unwrap();
+        assert_eq!(status_code(node.snapshot(&volume, "in-use").await), expected);
+    }
+}
