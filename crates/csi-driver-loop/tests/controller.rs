@@ -8,7 +8,7 @@ use super::*;
 #[tokio::test]
 async fn the_driver_passes_the_csi_conformance_checks() {
     let node = TestNode::start().await;
-    csi_testkit::verify(node.endpoint()).await.unwrap().assert_passed();
+    node.assert_conforms().await;
 }
 
 #[tokio::test]

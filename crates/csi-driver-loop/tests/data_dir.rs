@@ -142,14 +142,11 @@ async fn a_second_driver_with_the_same_data_directory_is_live_but_not_ready_unti
     let temp_dir = temp_dir();
     let second = TestNode::spawn(temp_dir, first.data_dir.clone(), &["--http-endpoint", &port]);
     let client = Client::new(second.endpoint(), TIMEOUT);
-    let wait_for_readiness = async |expected| {
-        let start = Instant::now();
-        while client.probe().await.ok() != Some(Some(expected)) {
-            assert!(start.elapsed() < TIMEOUT, "Probe does not answer ready={expected}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    wait_for_readiness(false).await;
+    let start = Instant::now();
+    while !matches!(client.probe().await, Ok(Some(false))) {
+        assert!(start.elapsed() < TIMEOUT, "Probe does not answer ready=false");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
     let mut stream = TcpStream::connect(&port).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
@@ -160,7 +157,7 @@ async fn a_second_driver_with_the_same_data_directory_is_live_but_not_ready_unti
     assert!(log.contains(path_str(&first.data_dir)), "{log}");
 
     first.kill();
-    wait_for_readiness(true).await;
+    second.wait_until_ready().await;
 }
 
 #[tokio::test]

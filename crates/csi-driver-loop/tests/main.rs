@@ -102,10 +102,29 @@ impl TestNode {
     async fn wait_until_ready(&self) {
         let client = Client::new(self.endpoint(), TIMEOUT);
         let start = Instant::now();
-        while !matches!(client.probe().await, Ok(Some(true))) {
+        let is_ready = async || {
+            if has_loop_devices() {
+                return matches!(client.probe().await, Ok(Some(true)));
+            }
+            // The Controller service starts after the pools have opened.
+            let request = ControllerGetCapabilitiesRequest::default();
+            self.controller.clone().controller_get_capabilities(request).await.is_ok()
+        };
+        while !is_ready().await {
             assert!(start.elapsed() < TIMEOUT, "the driver does not start");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// Asserts that the driver passes the conformance checks. The rule that the driver becomes
+    /// ready must fail if the machine has no loop devices.
+    async fn assert_conforms(&self) {
+        let mut report = csi_testkit::verify(self.endpoint()).await.unwrap();
+        if !has_loop_devices() {
+            let readiness = report.rows.iter().position(|row| row.rule.id == "CSI-ID-062");
+            assert!(report.rows.remove(readiness.unwrap()).result.is_err());
+        }
+        report.assert_passed();
     }
 
     /// Kills the driver and all its child processes, as when its container stops, and waits until
@@ -378,6 +397,12 @@ fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", env::var_os("PATH").unwrap());
     command
+}
+
+/// Returns whether the machine has loop devices, which an unprivileged container lacks. Without
+/// them, Probe never reports that the driver is ready, but the calls that need no root work.
+fn has_loop_devices() -> bool {
+    Path::new("/dev/loop-control").exists()
 }
 
 /// Creates a filesystem in the new file `image`, and mounts it at the new directory `dir`.

@@ -311,7 +311,7 @@ async fn create_snapshot_fails_if_the_source_image_file_is_truncated_or_another_
 async fn a_driver_without_volumes_creates_no_files_in_the_directory_of_its_csi_socket() {
     let empty = temp_dir();
     let node = TestNode::start_in(temp_dir(), empty.path().to_owned()).await;
-    csi_testkit::verify(node.endpoint()).await.unwrap().assert_passed();
+    node.assert_conforms().await;
     assert_eq!(run("ls", &["-A", &node.path("")]), "csi.log\ncsi.sock\n");
 }
 
@@ -575,7 +575,7 @@ async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
         format!("csi_loop_volume_size_bytes{{{labels}}} {}\n", 64 * MIB),
         format!("csi_loop_volume_allocated_bytes{{{labels}}} 0\n"),
         "csi_loop_pool_volumes{pool=\"fast\"} 0\n".into(),
-        "csi_plugin_ready 1\n".into(),
+        format!("csi_plugin_ready {}\n", u8::from(has_loop_devices())),
     ] {
         pools.wait_for_metric(&line);
     }
