@@ -5,7 +5,7 @@ lint:
     cargo fmt --all --check
     scripts/imports
     cargo clippy --workspace --all-targets --all-features --locked -- --deny warnings
-    RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --no-deps --locked
+    RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --all-features --no-deps --locked
     cargo deny --locked check licenses bans sources
 
 # The combinations of features that `lint` leaves out. Each one checks the dependencies again.
