@@ -36,8 +36,8 @@ use crate::fault_ledger::FaultLedger;
 /// reach the test's timeout.
 const MAX_REQUESTS: usize = 20_000;
 
-/// A handle to an API server that runs in the test's runtime. Dropping the original handle fails
-/// the test if an injected fault has never fired.
+/// A handle to an API server that runs in the test's runtime. Dropping the handle that `new`
+/// returned fails the test if an injected fault has never fired.
 #[derive(Clone)]
 pub(crate) struct FakeApiServer {
     state: Arc<Mutex<ApiServerState>>,
@@ -192,7 +192,8 @@ impl FakeApiServer {
         test_support::connect(Self::config(), self.dialer()).unwrap()
     }
 
-    /// Also serves a free local port, and returns its URL. A paused clock does not wait for TCP.
+    /// Serves the API on a free local TCP port, and returns the server's URL. The test must use the
+    /// real clock or `hold_clock`, because a paused clock does not wait for TCP.
     pub(crate) async fn listen(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

@@ -32,7 +32,7 @@ pub(crate) const DRIVER_WITHOUT_PROVISIONING: &str = "static.acme.io";
 pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 
 /// A handle to a running CSI driver that keeps its volumes and snapshots in memory. Dropping the
-/// original handle fails the test if an injected fault has never fired.
+/// handle that `start` returned fails the test if an injected fault has never fired.
 #[derive(Clone)]
 pub(crate) struct FakeDriver {
     state: Arc<Mutex<FakeDriverState>>,

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 /// The names of the faults that a test has injected into one fake, and that have not fired yet.
 ///
-/// The test owns the original ledger, which panics if it is dropped with such a fault. The clones
-/// belong to the fake's tasks, and only record.
+/// Dropping the ledger panics if a fault has not fired. Dropping a clone checks nothing, because
+/// the clones belong to the fake's tasks, which can end at any time.
 #[derive(Default)]
 pub(crate) struct FaultLedger {
     unfired: Arc<Mutex<BTreeSet<String>>>,

@@ -230,7 +230,8 @@ impl Socket {
     }
 
     /// Repeats the Identity calls and NodeGetInfo, to find responses that change or begin to fail.
-    /// Also repeats ControllerGetCapabilities, because one call can be slow on a busy machine.
+    /// ControllerGetCapabilities is repeated to measure its duration, because a busy machine can
+    /// delay a single call.
     async fn repeat_calls(&mut self, client: &mut RecordingClient<'_>) {
         repeat_call(client, &mut self.info, REPEATS).await;
         repeat_call(client, &mut self.capabilities, REPEATS).await;
