@@ -30,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::ensure;
 use csi_identity::{PluginName, parse_duration};
 
 use self::observations::NodeObservations;
@@ -51,7 +52,8 @@ pub(crate) struct DoctorCommand {
     /// Look for the node's filesystem here [default: /host if it exists, or else /]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// Wait this long for each socket's response [default: 1s for a registrar, 2s for a driver]
+    /// Wait this long for each socket's response; the kubelet still rejects a registrar that needs
+    /// over 1s [default: 1s for a registrar, 2s for a driver]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Print the result in this format
@@ -63,6 +65,7 @@ impl DoctorCommand {
     /// Runs `csi-identity doctor`: inspects the node and prints its problems. The exit code is 1 if
     /// there is a problem.
     pub(crate) async fn run(self, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
+        ensure!(self.timeout != Some(Duration::ZERO), "expected a --timeout above 0");
         let driver = self.driver.as_ref().map(PluginName::as_str);
         let root = self.root.unwrap_or_else(default_host_root);
         let observations = observe_node(&root, self.timeout).await?;

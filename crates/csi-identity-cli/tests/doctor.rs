@@ -315,3 +315,10 @@ fn doctor_command_exits_with_2_if_no_kubelet_runs() {
     let doctor = format!("doctor --root {}", directory.path().display());
     run_cli(&doctor).assert_exit(2, &["no kubelet found"]);
 }
+
+#[test]
+fn a_timeout_of_zero_is_rejected() {
+    let root = temp_dir();
+    let output = run_cli(&format!("doctor --timeout 0s --root {}", root.path().display()));
+    output.assert_exit(2, &["expected a --timeout above 0"]);
+}

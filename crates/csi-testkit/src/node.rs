@@ -26,8 +26,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts the latest kubelet in a new temporary directory. The directory is in `/tmp` if the
-    /// path of `TMPDIR` could be too long for a socket.
+    /// Starts the latest kubelet in a new temporary directory. [`grpc_socket::temp_dir`] chooses
+    /// its parent, so the directory can be outside of `TMPDIR`.
     ///
     /// # Errors
     ///
