@@ -1,7 +1,7 @@
 # A CSI driver on every node, with csi-identity instead of node-driver-registrar and livenessprobe.
 #
-# The driver here is csi-identity itself, which has no volumes. Replace the container "driver" with your driver, and
-# replace disk.example.org with your driver's name.
+# The driver here is csi-identity itself, which has no volumes. docs/guides/agent.md shows how to put your driver into
+# the container "driver". controller.yaml has the controller pods.
 #
 # docs/guides/install.md shows how to build the image and load it on the nodes.
 #
@@ -21,6 +21,7 @@ metadata:
   name: csi-driver
   namespace: kube-system
 spec:
+  # Keep the default maxSurge of 0, because the old and the new pod cannot share the driver's socket.
   selector:
     matchLabels: {app: csi-driver}
   template:
@@ -37,7 +38,8 @@ spec:
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
-        # On nodes with SELinux, the agent needs this to reach the kubelet's directories and a privileged driver:
+        # On nodes with SELinux, the agent needs this to reach the kubelet's directories and a privileged driver.
+        # This setup is untested.
         # seLinuxOptions: {type: spc_t}
       containers:
         - name: driver
@@ -61,7 +63,7 @@ spec:
           resources:
             requests: {cpu: 5m, memory: 8Mi}
             limits: {memory: 32Mi}
-          securityContext: &strict
+          securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
@@ -84,7 +86,10 @@ spec:
           resources:
             requests: {cpu: 5m, memory: 8Mi}
             limits: {memory: 32Mi}
-          securityContext: *strict
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: plugin, mountPath: /csi}
             - {name: registration, mountPath: /registration}
@@ -94,3 +99,8 @@ spec:
         - name: registration
           # This directory is not created. If it is missing, the kubelet has another root directory.
           hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}
+        # A driver that mounts volumes needs these two.
+        - name: kubelet
+          hostPath: {path: /var/lib/kubelet}
+        - name: devices
+          hostPath: {path: /dev}

@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from harness import cluster, loop, scripted, status
+from harness import cluster, deployment, loop, scripted, status
 from harness.cluster import DATA, NODE, api, kubectl, until
 from harness.objects import CLAIMS, CONTENTS, VOLUMES, attachments, get, is_registered, volume_of, wait_for_event
-from harness.processes import BUILT, INTEROP
+from harness.processes import BUILT
 from harness.scripted import DIR, INTERNAL, NAME, NetworkDriver
 from harness.workloads import CLONE, RESTORE, SNAPSHOT, create, wait_until_ready
 
@@ -27,12 +27,10 @@ deletionPolicy: Delete
 @pytest.fixture
 def start_controllers(afterwards):
     """Starts the controllers for a socket. After the test, their log must not complain about permissions."""
-    kubectl(f"apply -f {INTEROP}/cluster/controllers.yaml")
-    kubectl("create serviceaccount controllers")
-    role = "--clusterrole=csi-identity-controllers --serviceaccount=default:controllers"
-    kubectl(f"create clusterrolebinding controllers {role}")
-    token = kubectl("create token controllers").strip()
-    KUBECONFIG.write_text(cluster.KUBECONFIG.format(address=cluster.ADDRESS, user=token))
+    kubectl("apply -f -", input=deployment.RBAC)
+    token = kubectl(f"create token {deployment.NAME} --namespace={deployment.NAMESPACE}").strip()
+    kubeconfig = cluster.KUBECONFIG.format(address=cluster.ADDRESS, user=token)
+    KUBECONFIG.write_text(kubeconfig.replace("cluster: c,", f"cluster: c, namespace: {deployment.NAMESPACE},"))
     LOG.write_text("")
     afterwards.callback(expect_no_complaint)
 

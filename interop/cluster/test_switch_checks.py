@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import cluster, leftovers, status
+from harness import cluster, deployment, leftovers, status
 from harness.cluster import ADDRESS, NODE, WORK, api, kubectl, until
 from harness.objects import attachments, get, is_registered, wait_for_event
 from harness.pages import ROOT, blocks
@@ -20,7 +20,6 @@ PAGE = ROOT / "docs/reference/switch.md"
 NAME = "csi.huawei.com"
 LABEL = "topology.kubernetes.io/protocol.iscsi"
 MANIFEST = Path(__file__).with_name("vendor.yaml").read_text()
-CONTROLLER_ROLE = Path(__file__).with_name("controllers.yaml")
 # The two controllers of the array
 PORTS = [8088, 8089]
 
@@ -100,7 +99,7 @@ def install(way):
     for name in set(re.findall(r"image: .?vendor/(.*):1", manifest)):
         built = cluster.ours_as([name]) if name != "scripted-driver" else BUILT
         cluster.import_image(f"docker.io/vendor/{name}:1", built=built, files=files)
-    kubectl(f"apply -f {CONTROLLER_ROLE}")
+    kubectl("apply -f -", input=deployment.RBAC)
     # The fixture `viewer` has created it.
     kubectl("delete clusterrole csi-identity-publish")
     if way != "switch":
@@ -118,7 +117,7 @@ def uninstall():
     leftovers.nothing_is_left()
     kubectl("delete daemonset,deployment --all --namespace=huawei-csi --cascade=foreground --timeout=60s")
     kubectl("delete -f - --ignore-not-found --timeout=60s", input=MANIFEST)
-    kubectl(f"delete -f {CONTROLLER_ROLE}")
+    kubectl("delete -f -", input=deployment.RBAC)
     kubectl("delete clusterrolebinding csi-identity-publish --ignore-not-found")
     kubectl(
         "delete clusterrole,clusterrolebinding csi-identity:huawei-csi:daemonset:huawei-csi-node --ignore-not-found"
