@@ -10,6 +10,7 @@ import pytest
 from harness import scripted, status
 from harness.cluster import WORK, api, kubectl, until
 from harness.objects import CLAIMS, EVENTS, VOLUMES
+from harness.pages import ROOT
 from harness.switching import IMAGE, SIDECARS, User, expect_controllers, pods
 from harness.workloads import count, create, execute, wait_until_ready
 
@@ -27,11 +28,12 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
     wait_until_ready("writer")
     [node_pod], old_roles = pods("node"), roles()
 
+    user.directory = ROOT / "deploy"
     user.follow("verify --manifests")
     preview = user.follow(">/dev/null")
     stays = "stays: node pods change only with --nodes"
     assert stays in preview and ("without Leases" in preview) != has_leases
-    user.follow("csi-identity status", fails=True)
+    assert "is not switched" in user.follow("check-switch", fails=True)
     with new_claims():
         # Helm 3 shows the messages of a post-renderer only after an error.
         assert stays in user.follow("helm upgrade") or helm == 3
@@ -41,9 +43,9 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
         log = "".join(kubectl(f"logs --namespace=storage deployment/controller {name}") for name in SIDECARS)
         # Group snapshots are optional, and the chart does not allow them.
         assert not [line for line in log.splitlines() if "forbidden" in line and "groupsnapshot" not in line]
-        user.follow("csi-identity status")
+        assert "switched" in user.follow("check-switch").splitlines()
         user.environment["APP_DIR"] = "/data/missing"
-        user.follow("csi-identity status", fails=True)
+        assert "cannot use /data/missing" in user.follow("check-switch", fails=True)
         user.follow("helm rollback")
         expect_controllers(False, "restored")
 
@@ -78,7 +80,7 @@ def test_way_back_after_two_attempts_with_a_wrong_image(helm, kind, afterwards):
     user.follow("helm rollback")
     if kind == "StatefulSet":
         user.environment["POD"] = broken
-        user.follow("kubectl delete pod")
+        user.follow("kubectl delete pod", page="guides/troubleshooting")
     expect_controllers(False, "restored")
     assert not [role for role in roles() if "csi-identity:" in role]
 

@@ -47,7 +47,7 @@ class User:
 
     def run(self, script: str, fails: bool = False) -> str:
         """Returns all that the user sees."""
-        function = f'kubectl() {{ {" ".join(cluster.PLAIN_KUBECTL)} "$@"; }}'
+        function = f'kubectl() {{ {" ".join(cluster.PLAIN_KUBECTL)} "$@"; }}; export -f kubectl'
         command = ["bash", "-eo", "pipefail", "-c", f"{function}\n{script}"]
         ended = subprocess.run(
             command, env=self.environment, cwd=self.directory, capture_output=True, text=True, check=False

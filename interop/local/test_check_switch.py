@@ -1,0 +1,106 @@
+"""The verdicts of deploy/check-switch, with a scripted kubectl. cluster/test_switch.py runs it on a real cluster."""
+
+import os
+import subprocess
+
+import pytest
+
+from harness.pages import ROOT
+
+ARGUMENTS = ["storage", "deploy/disk", "ours:1", "shop", "db-0", "/my data"]
+NEW_POD = "new ReplicaSet disk-b2 b2 <none> driver:1,ours:1"
+OLD_POD = "old ReplicaSet disk-a1 a1 <none> driver:1,upstream:1"
+STUB = """#!/bin/sh
+printf '%s|' "$@" >>calls
+case "$*" in
+$FAILING) exit "$CODE" ;;
+"get pods"*) echo "$PODS" ;;
+get*) echo "$WORKLOAD" ;;
+esac
+"""
+
+
+@pytest.fixture
+def check(folder):
+    """Runs the script, asserts its exit code, and returns its errors and the calls that it has made."""
+    for name in ("kubectl", "csi-identity"):
+        (folder / name).write_text(STUB)
+        (folder / name).chmod(0o755)
+
+    def run(code, *flags, **variables):
+        (folder / "calls").write_text("")
+        defaults = {"PATH": f"{folder}:{os.defpath}", "WORKLOAD": "Deployment disk", "PODS": NEW_POD, "CODE": "1"}
+        command = [ROOT / "deploy/check-switch", *ARGUMENTS, *flags]
+        ended = subprocess.run(
+            command, env=defaults | variables, cwd=folder, capture_output=True, text=True, check=False
+        )
+        assert ended.returncode == code, ended.stdout + ended.stderr
+        assert ended.stdout.endswith("\nswitched\n") == (code == 0)
+        return ended.stderr, (folder / "calls").read_text()
+
+    return run
+
+
+def test_a_switched_workload_passes_and_the_test_file_is_deleted(check):
+    _, calls = check(0, "--timeout=9s")
+    assert "rollout|status|deploy/disk|--namespace=storage|--timeout=9s|" in calls
+    assert "of=/my data/.switch-check|count=1|conv=fsync|" in calls
+    assert calls.endswith("exec|db-0|--namespace=shop|--|rm|/my data/.switch-check|status|")
+
+
+def test_read_only_neither_writes_nor_deletes(check):
+    _, calls = check(0, "--read-only")
+    assert "dd|if=/my data|of=/dev/null|" in calls and calls.count("exec|") == 1
+
+
+@pytest.mark.parametrize(
+    "other_pod",
+    [
+        f"{NEW_POD}@sha256:12",
+        OLD_POD.replace("<none>", "2026-01-01T00:00:00Z"),
+        OLD_POD.replace("disk-a1", "disk-webhook-a1"),
+        "node DaemonSet disk <none> <none> upstream:1",
+    ],
+)
+def test_digests_terminating_pods_and_other_workloads_are_accepted(check, other_pod):
+    check(0, PODS=f"{NEW_POD}\n{other_pod}")
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"FAILING": "rollout*"}, "the rollout of deploy/disk has not finished"),
+        ({"PODS": f"{NEW_POD}\n{OLD_POD}"}, "pod old is not switched"),
+        ({"PODS": f"{NEW_POD}0"}, "expected the image ours:1, got driver:1,ours:10"),
+        ({"PODS": NEW_POD.replace("ours", "yours")}, "pod new is not switched"),
+        ({"PODS": ""}, "has no running pod"),
+        ({"FAILING": "exec* dd *"}, "pod db-0 cannot use /my data"),
+        ({"FAILING": "exec* rm *"}, "pod db-0 cannot use /my data"),
+        ({"FAILING": "status"}, "status reports a problem"),
+    ],
+)
+def test_a_failed_check_is_named(check, variables, message):
+    errors, _ = check(1, **variables)
+    assert message in errors
+
+
+@pytest.mark.parametrize(("strategy", "flags"), [("OnDelete", []), ("RollingUpdate", ["--no-wait"])])
+@pytest.mark.parametrize(("image", "code"), [("ours:1", 0), ("upstream:1", 1)])
+def test_without_a_wait_the_pods_decide(check, strategy, flags, image, code):
+    pod = f"disk-0 StatefulSet disk <none> <none> {image}"
+    _, calls = check(code, *flags, WORKLOAD=f"StatefulSet disk {strategy}", PODS=pod)
+    assert "rollout" not in calls
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [{"FAILING": "get deploy*"}, {"FAILING": "get pods*"}, {"FAILING": "status", "CODE": "2"}, {"WORKLOAD": "List"}],
+)
+def test_an_unreadable_cluster_or_workload_gives_no_verdict(check, variables):
+    check(2, **variables)
+
+
+@pytest.mark.parametrize("argument", ["extra", "", "--wait", "--timeout=5", "--timeout=0s"])
+def test_a_wrong_argument_is_rejected_before_any_call(check, argument):
+    errors, calls = check(2, argument)
+    assert "expected" in errors and not calls
