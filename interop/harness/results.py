@@ -1,6 +1,7 @@
 """Records the latest result of each cluster test on each Kubernetes version, and writes the table of platforms.md.
 
-The results outlive a run, so that a run of a few tests completes the results of their part.
+The results outlive a run, so that a run of a few tests completes the results of their part. The counts of each part
+are committed in cluster/results.csv, and the page has their sums for each version.
 """
 
 import fcntl
@@ -8,6 +9,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 
 from harness import cluster
 from harness.pages import ROOT
@@ -17,8 +19,9 @@ from harness.versions import Versions
 PASSED, FAILED, NOT_APPLICABLE, NOT_RUN = OUTCOMES = ("passed", "failed", "not applicable", "not run")
 # One line of JSON for each result, with the latest result last
 HISTORY = BUILT / "cluster-results.jsonl"
+COUNTS = ROOT / "interop/cluster/results.csv"
 PAGE = ROOT / "docs/reference/platforms.md"
-HEADING = f"| control plane | kubelet | part | {' | '.join(OUTCOMES)} |\n|---|---|---|{'--:|' * len(OUTCOMES)}\n"
+HEADING = f"| control plane | kubelet | {' | '.join(OUTCOMES)} |\n|---|---|{'--:|' * len(OUTCOMES)}\n"
 
 # The versions and the name of the part
 RowKey = tuple[Versions, str]
@@ -36,14 +39,16 @@ def write_rows(tests: Mapping[RowKey, Sequence[str]]) -> None:
     for (versions, part), names in tests.items():
         counts = Counter(outcomes.get((versions, name), NOT_RUN) for name in names)
         releases = [version or built_version() for version in (versions.control_plane, versions.kubelet)]
-        new_rows.append([*releases, f"`{part}`", *(str(counts[outcome]) for outcome in OUTCOMES)])
-    with PAGE.open("r+") as file:
+        new_rows.append([*releases, part, *(str(counts[outcome]) for outcome in OUTCOMES)])
+    with COUNTS.open("r+") as file:
         # Another run may finish at the same time.
         fcntl.flock(file, fcntl.LOCK_EX)
-        text = with_rows(file.read(), new_rows)
+        header, *old_rows = (line.split(",") for line in file.read().splitlines())
+        rows = sorted({tuple(row[:3]): row for row in old_rows + new_rows}.values(), key=newest_first)
         file.seek(0)
-        file.write(text)
+        file.writelines(",".join(row) + "\n" for row in [header, *rows])
         file.truncate()
+        PAGE.write_text(with_sums(PAGE.read_text(), rows))
 
 
 def latest_outcomes() -> dict[tuple[Versions, str], str]:
@@ -56,14 +61,15 @@ def built_version() -> str:
     return cluster.release("k8s.io/kubernetes").removeprefix("v")
 
 
-def with_rows(page: str, new_rows: list[list[str]]) -> str:
-    """Returns the text of the page with these rows in its table."""
+def with_sums(page: str, rows: list[list[str]]) -> str:
+    """Returns the text of the page with the sums of these sorted rows in its table, one line for each version."""
     table = re.search(rf"{re.escape(HEADING)}((?:\|.*\n)*)", page)
     if not table:
         raise Failure(f"expected a table in {PAGE} that starts with:\n{HEADING}")
-    old_rows = [line.strip("| ").split(" | ") for line in table[1].splitlines()]
-    rows = {tuple(row[:3]): row for row in old_rows + new_rows}
-    lines = [f"| {' | '.join(row)} |\n" for row in sorted(rows.values(), key=newest_first)]
+    lines = []
+    for releases, parts in groupby(rows, key=lambda row: row[:2]):
+        sums = [str(sum(map(int, column))) for column in zip(*(part[3:] for part in parts))]
+        lines.append(f"| {' | '.join(releases + sums)} |\n")
     return page[: table.start(1)] + "".join(lines) + page[table.end(1) :]
 
 
