@@ -1,4 +1,4 @@
-# Everything that CI runs except other people's clients and other kernels
+# The lints and the tests that need no root; `.ci/run` runs everything that a change must pass
 check: lint scripts api test
 
 lint:
