@@ -6,6 +6,7 @@ local-path-provisioner runs from its own manifest, without `--debug`. Memory is 
 import json
 import os
 import time
+from collections.abc import Sequence
 from statistics import median
 
 from harness import cluster, loop
@@ -38,7 +39,8 @@ PAGE = """\
 The two drivers run in turn, and the times include pod scheduling. Both sides have 100 workers and unlimited API requests, although
 local-path-provisioner defaults to 4 workers and 5 requests per second. Its helper pods are not included in its memory.
 
-The command also runs `fio` in a volume and in a directory on the same disk. These are medians of {rounds} runs with direct I/O:
+The command also runs `fio` in a volume and in a directory on the same disk, in turn and with direct I/O.
+Each cell has the median of {rounds} rounds, and then the lowest and the highest value. The ratio is calculated for each round.
 
 | | directory | volume | ratio |
 | --- | --- | --- | --- |
@@ -124,11 +126,16 @@ def measure_disk():
     for name, pattern in PATTERNS.items():
         is_random = pattern.startswith("rand")
         rounds = [[fio(folder, pattern, is_random) for folder in (host, volume)] for _ in range(ROUNDS)]
-        ours = [median(values) for values in zip(*rounds)]
-        formats = "{:,.0f} IOPS" if is_random else "{:,.0f} MB/s"
-        rows.append([name, *map(formats.format, ours), f"{ours[1] / ours[0]:.0%}"])
+        speeds = [median_and_spread(values, ",.0f", " IOPS" if is_random else " MB/s") for values in zip(*rounds)]
+        ratios = [in_volume / in_directory for in_directory, in_volume in rounds]
+        rows.append([name, *speeds, median_and_spread(ratios, ".0%")])
     delete_pods()
     return rows
+
+
+def median_and_spread(values: Sequence[float], number_format: str, unit: str = "") -> str:
+    """Returns a table cell such as `20 MB/s (10 to 40)`."""
+    return f"{median(values):{number_format}}{unit} ({min(values):{number_format}} to {max(values):{number_format}})"
 
 
 def fio(folder, pattern, is_random):

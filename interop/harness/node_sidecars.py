@@ -28,11 +28,11 @@ def build() -> Path:
 
 
 def version(binary: str) -> str:
-    """Returns a sidecar's name, the newest release in its changelog, and the commit that is built."""
+    """Returns a sidecar's name, and the newest release in the changelog of the commit that is built."""
     command = ["go", "mod", "download", "-json", f"github.com/kubernetes-csi/{PROJECTS[binary]}"]
     module = json.loads(subprocess.run(command, cwd=MODULES / binary, stdout=subprocess.PIPE, check=True).stdout)
     newest = newest_release_in_changelog(Path(module["Dir"]))
-    return f"{PROJECTS[binary]} v{newest} (commit {module['Version'].rpartition('-')[2]})"
+    return f"{PROJECTS[binary]} v{newest}"
 
 
 def newest_release_in_changelog(source: Path) -> str:

@@ -1,4 +1,4 @@
-//! Tests that both READMEs repeat the figures of the pages that hold the measurements.
+//! Tests that the READMEs repeat the figures of the pages that hold the measurements.
 
 use super::pages::read;
 
@@ -28,12 +28,13 @@ fn the_table_of_figures_in_each_readme_equals_the_benchmarks() {
 }
 
 #[test]
-fn the_cost_of_a_loop_device_in_each_readme_equals_the_range_in_the_benchmarks() {
+fn the_cost_of_a_loop_device_in_the_drivers_readme_equals_the_benchmarks() {
     let benchmarks = read("docs/reference/benchmarks.md");
-    let (_, rest) = benchmarks.split_once("Over these ").unwrap();
-    let expected = numbers(rest.split_once("IOPS").unwrap().0);
-    for readme in READMES {
-        assert_eq!(numbers(line_with(&read(readme), "IOPS")), expected, "{readme}");
+    let readme = read("crates/csi-driver-loop/README.md");
+    for pattern in ["random reads", "random writes"] {
+        let ratio = table_rows(&benchmarks, pattern)[0][3];
+        let expected = format!(" {ratio} for {pattern}");
+        assert!(readme.contains(&expected), "expected {expected:?}");
     }
 }
 
