@@ -12,9 +12,10 @@
 #
 #   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:dev .
 #
-# The driver for local volumes, as deploy/charts/csi-driver-loop expects it, with the version of its Chart.yaml:
+# The driver for local volumes, with the version in deploy/charts/csi-driver-loop/Chart.yaml. Set the chart's value
+# images.driver to this name, which a node cannot pull from someone else's registry:
 #
-#   docker build -f deploy/Dockerfile --target csi-driver-loop -t ghcr.io/csi-identity/csi-driver-loop:VERSION .
+#   docker build -f deploy/Dockerfile --target csi-driver-loop -t local.invalid/csi-driver-loop:VERSION .
 #
 # Each image has our license and the notices of the linked libraries in /licenses.
 

@@ -41,6 +41,9 @@ def site(afterwards):
 
 def test_image_from_the_archive():
     assert re.search(rf"{cluster.NODE} +{NAME}", follow("Load the image with containerd"))
+    daemon_set = json.loads(kubectl("get daemonset/csi-driver --namespace=kube-system --output=json"))
+    containers = daemon_set["spec"]["template"]["spec"]["containers"]
+    assert {container["image"].split("/")[0] for container in containers} == {"local.invalid"}
     [archive] = SITE.glob(f"*-{os.uname().machine}-linux-sidecars.tar")
     cluster.output([*CTR, "images", "import", archive])
     images = our_images()
@@ -89,7 +92,8 @@ def version_in_a_pod(image):
 
 def our_images():
     images = cluster.output([*CTR, "images", "list", "--quiet"]).split()
-    return [image for image in images if re.match(f"{REGISTRY}/|ghcr.io/csi-identity/(?!csi-driver-loop)", image)]
+    ours = f"{REGISTRY}/|local.invalid/csi-identity|ghcr.io/csi-identity/(?!csi-driver-loop)"
+    return [image for image in images if re.match(ours, image)]
 
 
 def remove_example():
