@@ -60,21 +60,19 @@ ENTRYPOINT ["/csi-node-driver-registrar"]
 FROM files AS livenessprobe
 ENTRYPOINT ["/livenessprobe"]
 
-FROM files AS controllers
-
-FROM controllers AS csi-provisioner
+FROM files AS csi-provisioner
 ENTRYPOINT ["/csi-provisioner"]
 
-FROM controllers AS csi-attacher
+FROM files AS csi-attacher
 ENTRYPOINT ["/csi-attacher"]
 
-FROM controllers AS csi-resizer
+FROM files AS csi-resizer
 ENTRYPOINT ["/csi-resizer"]
 
-FROM controllers AS csi-snapshotter
+FROM files AS csi-snapshotter
 ENTRYPOINT ["/csi-snapshotter"]
 
-FROM controllers AS csi-controllers
+FROM files AS csi-controllers
 ENTRYPOINT ["/csi-identity"]
 
 FROM files AS csi-identity

@@ -1,10 +1,15 @@
 # Publishes the manual to the branch gh-pages. To serve it, choose that branch in the repository's settings for Pages.
 name: Book
 on:
+  push:
+    branches: [main]
   workflow_dispatch:
 
 permissions:
   contents: read
+
+# Runs take turns, so that a slow run cannot overwrite a newer site.
+concurrency: book
 
 jobs:
   build:

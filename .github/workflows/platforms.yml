@@ -10,6 +10,11 @@ on:
 permissions:
   contents: read
 
+# A push to a pull request cancels its older run. Every other run has a group of its own.
+concurrency:
+  group: platforms-${{ github.event.pull_request.number || github.run_id }}
+  cancel-in-progress: true
+
 jobs:
   macos:
     runs-on: macos-15

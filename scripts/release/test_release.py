@@ -55,7 +55,8 @@ case $call in
 "cosign attest-blob"*) cp "${4#*=}" "${5#*=}" ;;
 "helm package"*) cp "$2/values.yaml" "${3#*=}/csi-driver-loop-1.2.3.tgz" ;;
 "gh api --paginate"*) cat "$STATE/releases" ;;
-"gh release create"*) echo "{\"tag_name\": \"$3\", \"draft\": false, \"body\": \"$(tail -1)\"}" >"$STATE/releases" ;;
+"gh release create"*)
+    echo "{\"tag_name\": \"$3\", \"draft\": false, \"body\": \"$(tee "$STATE/notes" | tail -1)\"}" >"$STATE/releases" ;;
 esac
 """
 
@@ -193,6 +194,22 @@ class Release(unittest.TestCase):
         self.release("publish-crates", error="cannot publish mid-crate")
         self.commit()
         self.release("publish-crates", error="expected the published zero-crate 1.2.3 to be from commit")
+
+    def test_links_in_the_release_notes_lead_to_the_files_of_the_tag(self) -> None:
+        files = "https://github.com/Acme/csi/blob/v1.2.3"
+        links = {
+            "docs/guide.md": f"{files}/docs/guide.md",
+            "./SECURITY.md#risks": f"{files}/SECURITY.md#risks",
+            "/deploy/dist": f"{files}/deploy/dist",
+            "#fixed": f"{files}/CHANGELOG.md#fixed",
+            "https://example.org/a#b": "https://example.org/a#b",
+            "mailto:a@example.org": "mailto:a@example.org",
+        }
+        entry = " ".join(f"[`text`]({link})" for link in links)
+        self.write("checkout/CHANGELOG.md", f"## 1.2.3 - 2026-01-01\n\n{entry}\n")
+        self.release("publish")
+        expected = " ".join(f"[`text`]({link})" for link in links.values())
+        self.assertEqual((self.state / "notes").read_text().splitlines()[0], expected)
 
     def test_publish_is_repeated_until_the_release_is_public(self) -> None:
         signing = ("cosign sign ", "cosign attest ", "sign-blob", "attest-blob", "verify-blob ", "verify-attestation")
