@@ -2,6 +2,8 @@
 # external-resizer, csi-snapshotter and livenessprobe. daemonset.yaml has the node pods.
 #
 # Put your driver into the container "driver". docs/guides/agent.md has the steps.
+#
+# csi-identity:dev is a placeholder. docs/guides/install.md shows how to build the image, and which name to use.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -3,7 +3,7 @@
 # The driver here is csi-identity itself, which has no volumes. docs/guides/agent.md shows how to put your driver into
 # the container "driver". controller.yaml has the controller pods.
 #
-# docs/guides/install.md shows how to build the image and load it on the nodes.
+# csi-identity:dev is a placeholder. docs/guides/install.md shows how to build the image, and which name to use.
 #
 # This DaemonSet needs no access to the API server. docs/guides/readiness.md shows how to publish the driver's version
 # and readiness, and docs/reference/rbac.md lists the RBAC permissions for that.
