@@ -101,6 +101,24 @@ use crate::volume::NodeVolume;
 /// | Files exist under a pod's mount point | Unpublishing fails and keeps the files |
 /// | Another driver has published a raw block volume as a symbolic link | Publishing replaces the link, and unpublishing removes it |
 ///
+/// # Volume health
+///
+/// NodeGetVolumeHealth reports these problems:
+///
+/// | reason | state | cause |
+/// |---|---|---|
+/// | `MountUnusable` | inaccessible | The filesystem was shut down, lost its server or disk, or was replaced by another mount. |
+/// | `NotAnswering` | inaccessible | The mount or disk has not responded for 20 s. |
+/// | `NotFound`, `CheckFailed` | inaccessible | The driver cannot find the volume or read its disk. |
+/// | `TurnedReadOnly` | degraded | The kernel made the filesystem read-only. |
+/// | `FileSystemTooSmall` | degraded | The filesystem has not grown to the size of its disk. |
+/// | `StorageUnreachable` | inaccessible | The driver's `Storage::fault` reports unreachable storage. |
+/// | `StorageDegraded` | degraded | `Storage::fault` reports degraded storage. |
+///
+/// For raw block volumes, an unreadable disk is detected, but a detached disk is not.
+///
+/// A pod keeps the first message of a fault, even if the driver later reports a more exact cause.
+///
 /// # Limits
 ///
 /// - The service refuses ext4 and XFS for volumes that several nodes use while one writes, unless

@@ -61,6 +61,10 @@ use crate::{
 ///
 /// # Sizes and existing volumes
 ///
+/// - A volume gets 1 GiB if the request has no size. The service returns OUT_OF_RANGE for a size,
+///   and INVALID_ARGUMENT for a volume capability, that [`Kind`] does not allow.
+/// - If a volume or snapshot is missing, deleting and detaching succeed. Other calls return
+///   NOT_FOUND.
 /// - A clone or restore is never smaller than its source, and volumes never shrink.
 /// - If a volume with the requested name exists, CreateVolume compares its size, origin, topology
 ///   and volume capabilities with the request, and returns ALREADY_EXISTS if they differ. It does
