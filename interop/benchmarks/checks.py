@@ -39,7 +39,7 @@ connects to two addresses every 100 ms.
 {rows}
 Memory is measured after {rest} s. Each probe opens a new connection to `/healthz`, as the kubelet does.
 If the port is crowded, the agent gives an older connection 100 ms before it closes that connection for a new one.
-The kubelet's default timeout is 1 s. The command fails if a figure exceeds its limit.
+The kubelet's default timeout is 1 s.
 """
 
 

@@ -53,14 +53,13 @@ The first four steps are timed from the first call to the driver until the last 
 also include the controllers' startup. Deletion needs both the provisioner and the attacher, so that row shows their sum.
 
 In `restart`, all four controllers start beside {count:,} finished volumes. The script writes these objects as an attach, an
-expansion and a snapshot leave them. The row shows the sums until the controllers are idle. The script then checks that each
-controller starts new work within 5 s. Only the upstream attacher calls ListVolumes at its start. Later, each of our idle controllers
+expansion and a snapshot leave them. The row shows the sums until the controllers are idle.
+Only the upstream attacher calls ListVolumes at its start. Later, each of our idle controllers
 sends one [test request](../explanation/controller-safety.md#stale-watches) every 5 s, which the upstream sidecars do not.
 
 Both sides have {workers} workers and no API rate limit. They run on {cores} cores, together with the API server, etcd and a driver
 that responds immediately. The API server and etcd use most of that CPU time, so they decide the seconds. The machine's speed
 varies: the standard error of the seconds for `create` is {their_error:.1f} for upstream and {own_error:.1f} for us.
-The command fails if a step is slower than upstream by more than {standard_errors} standard errors, estimated from the variation of `create`.
 """
 
 
@@ -104,7 +103,6 @@ def measure() -> str:
     section = PAGE.format(
         count=COUNT,
         versions=sidecar_versions(*ROLES),
-        standard_errors=STANDARD_ERRORS,
         rows=rows,
         creations=creations,
         their_error=stdev(their_seconds) / creations**0.5,
