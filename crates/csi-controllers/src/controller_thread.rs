@@ -7,7 +7,6 @@
 //! again in a new Tokio runtime.
 
 use std::convert::Infallible;
-use std::error::Error as _;
 use std::future::pending;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,8 +41,11 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The process does not run in a pod, or the pod has no service account.
-    #[error("controllers need the service account of a pod")]
-    InCluster(#[from] kube::config::InClusterError),
+    #[error(
+        "cannot use the service account of a pod: {}; outside a pod, set --kubeconfig",
+        format_with_causes(.0)
+    )]
+    InCluster(kube::config::InClusterError),
     /// The address or the certificate of the API server cannot be used.
     #[error("cannot prepare the connection to the API server: {}", format_with_causes(.0))]
     Client(kube::Error),
@@ -58,6 +60,13 @@ pub enum StartError {
     /// writable.
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+// The error is not declared as the source, because its message already contains its own source.
+impl From<kube::config::InClusterError> for StartError {
+    fn from(error: kube::config::InClusterError) -> Self {
+        Self::InCluster(error)
+    }
 }
 
 // The kube error is not declared as the source, because its message would begin with the name of a
@@ -156,10 +165,10 @@ pub async fn start_with(
         // The driver should not start with controllers that can never work.
         Err(error) if has_controllers => return Err(error),
         Err(error) => {
-            let cause = format_with_causes(error.source().unwrap_or(&error));
+            let cause = format_with_causes(&error);
             tracing::warn!(
                 cause,
-                "no API server: --publish-identity and --startup-taint need the service account of a pod"
+                "no API server: --publish-identity and --startup-taint have no effect"
             );
             return Ok(Controllers { stop, config, thread: None });
         }

@@ -161,7 +161,8 @@ impl ControllerSupervisor {
             let drain_timed_out = async {
                 self.wait_for_stop().await;
                 sleep(DRAIN_TIMEOUT).await;
-                tracing::warn!(?controller, "calls are still running; letting the Lease expire");
+                let controller = controller.name();
+                tracing::warn!(controller, "calls are still running; letting the Lease expire");
             };
             let reason = tokio::select! {
                 biased;
@@ -232,7 +233,13 @@ impl ControllerSupervisor {
         loop {
             let driver = driver_watch.wait_for_matching_driver(|_| true).await;
             let node = driver.local_node().map(|node| &node.name);
-            tracing::info!(?controllers, driver = driver.name, node, "controllers started");
+            let names = Vec::from_iter(controllers.iter().map(|controller| controller.name()));
+            tracing::info!(
+                controllers = names.join(","),
+                driver = driver.name,
+                node,
+                "controllers started"
+            );
             if let Some(Err(limitation)) =
                 driver.in_tree_plugin().map(InTreePlugin::check_supported)
                 && controllers != [Controller::Snapshotter]

@@ -227,12 +227,23 @@ impl ReadinessHandle {
     /// waiting and broken.
     fn set_and_log(&self, part: &str, part_state: PartState) {
         let readiness = part_state.to_readiness();
+        let name = match (&part_state, &readiness) {
+            (PartState::ShuttingDown, _) => "stopping",
+            (_, Readiness::Ready) => "ready",
+            (_, Readiness::Starting(_)) => "waiting",
+            (_, Readiness::NotReady(_)) => "broken",
+        };
         let previous_state = self.replace_part(part, Some(part_state));
         let previous = previous_state.as_ref().map(PartState::to_readiness);
         // The reasons are not compared, because a broken part may report a new reason every few
         // seconds.
         if previous.as_ref().map(discriminant) != Some(discriminant(&readiness)) {
-            tracing::info!(part, ?readiness, "readiness changed");
+            tracing::info!(
+                part,
+                readiness = name,
+                reason = readiness.reason(),
+                "readiness changed"
+            );
         }
     }
 
