@@ -74,9 +74,13 @@ impl Agent {
     /// calls and metrics.
     pub(crate) async fn bind_with_monitor(
         driver_endpoint: Endpoint,
-        options: AgentOptions,
+        mut options: AgentOptions,
         monitor: Monitor,
     ) -> Result<Self, Error> {
+        // A socket needs an absolute path. After an error, the registrar reports the unusable path.
+        if let Ok(directory) = std::path::absolute(&options.plugin_registration_path) {
+            options.plugin_registration_path = directory;
+        }
         let mut listeners = Vec::new();
         for address in [&options.http_endpoint, &options.metrics_endpoint].into_iter().flatten() {
             let listener = health::bind(address)
