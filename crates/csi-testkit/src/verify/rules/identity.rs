@@ -40,8 +40,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "Probe is implemented",
         severity: Must,
         source: "CSI specification, Probe",
-        reason: "Every sidecar calls Probe at startup, and exits if Probe is not implemented. \
-                 livenessprobe makes the kubelet restart the driver.",
+        reason: "The controller sidecars call Probe at startup, and exit if Probe is not \
+                 implemented. livenessprobe makes the kubelet restart the driver.",
         fix: "Implement Probe. A driver that has nothing to check returns ready=true.",
         test: EachSocket(|socket| expect_implemented(&socket.probe)),
     },

@@ -111,8 +111,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "The driver keeps connections open",
         severity: Breaks(&[Kubernetes]),
         source: "csi-lib-utils 0.24",
-        reason: "Every sidecar exits when it loses its connection, so its container keeps \
-                 restarting.",
+        reason: "An upstream controller sidecar exits when it loses its connection, so its \
+                 container keeps restarting.",
         fix: "Set no maximum age and no idle timeout for connections.",
         test: EachSocket(|socket| {
             skip_if_call_was_aborted(socket)?;
