@@ -29,6 +29,7 @@ VALUES = {
     "pools.a=/mnt/a,pools.b=/mnt/a/": "pools.b: /mnt/a is also the directory of pools.a",
     f"pools.a={DATA}": f"pools.a: {DATA} is also the directory of dataDir",
     "pools.a=/mnt/a,images.driver=csi-driver-loop:0.1.1": "pools: the image of 0.1.1 has no pools",
+    "logLevel=debug,images.driver=csi-driver-loop:0.1.1": "logLevel: images before 0.2.0 support only info",
     "storageClass.pool=a": 'storageClass.pool: expected one of default, got "a"',
     "pools.a=/mnt/a,storageClasses.b.pool=b": 'storageClasses.b.pool: expected one of default, a, got "b"',
     "storageClasses.loop.thin=true": "storageClasses.loop: storageClass.name has this name too",

@@ -55,6 +55,14 @@ def test_the_chart_has_no_finding(ours, render, values):
 
 
 @pytest.mark.needs("command -v helm || command -v micromamba")
+@pytest.mark.parametrize(
+    ("level", "flags"), [("null", []), ("info", []), ("error", ["--quiet"]), ("debug", ["--verbose"])]
+)
+def test_the_chart_adds_a_flag_only_for_a_log_level_other_than_info(render, level, flags):
+    assert [word for word in render(f"logLevel={level}").split() if word in ("--quiet", "--verbose")] == flags
+
+
+@pytest.mark.needs("command -v helm || command -v micromamba")
 @pytest.mark.parametrize("values", ["sidecars=false", "sidecars=true"])
 def test_a_permission_that_the_chart_loses_is_found(ours, render, values):
     ended = verify(ours, "-", text=render(values).replace("[persistentvolumeclaims/status]", "[configmaps]"))

@@ -43,7 +43,7 @@ pub(crate) struct HostMounts {
     root: PinnedPath,
     /// Whether the driver has access to the node's mount namespace. If this is false, the driver
     /// sees only the mounts of its own container.
-    pub(crate) sees_node_mounts: bool,
+    sees_node_mounts: bool,
     /// The open `mountinfo` file of the mount namespace.
     mount_table: Mutex<File>,
 }

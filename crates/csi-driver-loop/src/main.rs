@@ -33,6 +33,7 @@
 //! | `os_util` | wraps a few system calls, and knows nothing about pools |
 //! | `startup` | waits for the disks, and for an earlier driver process to exit |
 //! | `health_report`, `metrics` | reports the state of the pools |
+//! | `logging` | sets up the log |
 //! | `memory` | returns freed memory to the kernel |
 //!
 //! The commands for operators are in `list`, `disk_check/commands.rs` and `recovery`. They use
@@ -46,6 +47,7 @@ mod host_mounts;
 mod image_id;
 mod images;
 mod list;
+mod logging;
 mod loop_device;
 #[cfg(target_env = "gnu")]
 mod memory;
@@ -62,7 +64,6 @@ mod recovery;
 mod space;
 mod startup;
 
-use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -70,7 +71,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use clap::{Arg, Args as _, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use csi_controllers::{Controller, Local};
 use csi_identity::{Check, Plugin, VolumeExpansion};
 use csi_node::NodeService;
@@ -83,6 +84,7 @@ use crate::filesystem::FsType;
 use crate::host_mounts::HostArgs;
 use crate::images::{MIN_SIZE, SIZE_UNIT};
 use crate::list::ListCommand;
+use crate::logging::LogArgs;
 use crate::loop_device::{LoopDevice, create_device_files, discard};
 use crate::mount_options::MountOptionTester;
 use crate::open_pool::PoolContext;
@@ -92,9 +94,22 @@ use crate::pool_setting::PoolSetting;
 use crate::recovery::RecoveryCommand;
 use crate::space::Ledgers;
 
+/// The flags that `-h` shows.
+const EVERYDAY_FLAGS: [&str; 9] = [
+    "endpoint",
+    "node-id",
+    "register",
+    "http-endpoint",
+    "data-dir",
+    "pool",
+    "controllers",
+    "verbose",
+    "quiet",
+];
+
 /// Serve local volumes as image files on the node's disk
 #[derive(Parser)]
-#[command(version)]
+#[command(version, after_help = "Use --help to see all flags.", after_long_help = "")]
 struct Args {
     #[command(flatten)]
     csi: csi_controllers::Args<Local>,
@@ -122,12 +137,12 @@ struct Args {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<ExitCode> {
-    let log = tracing_subscriber::fmt().with_writer(io::stderr);
-    log.with_ansi(io::stderr().is_terminal()).init();
-    let command = Args::command().subcommand(ListCommand::command()).disable_help_subcommand(true);
+    let command = LogArgs::augment_args(Args::command()).mut_args(adjust_help);
+    let command = command.subcommand(ListCommand::command()).disable_help_subcommand(true);
     let command = RecoveryCommand::augment_subcommands(DiskCommand::augment_subcommands(command));
     let matches =
         command.subcommand_negates_reqs(true).args_conflicts_with_subcommands(true).get_matches();
+    LogArgs::from_arg_matches(&matches)?.init();
     match matches.subcommand() {
         Some((name, _)) if RecoveryCommand::has_subcommand(name) => {
             Ok(exit_code(RecoveryCommand::from_arg_matches(&matches)?.run()))
@@ -138,6 +153,22 @@ async fn main() -> anyhow::Result<ExitCode> {
         Some((_, matches)) => Box::pin(ListCommand::from_arg_matches(matches)?.run()).await,
         None => serve(Args::from_arg_matches(&matches)?).await.map(|()| ExitCode::SUCCESS),
     }
+}
+
+/// Hides a flag from `-h` unless it is an everyday flag, and describes the defaults in which this
+/// driver differs from the libraries.
+fn adjust_help(flag: Arg) -> Arg {
+    let name = flag.get_long().unwrap_or_default();
+    let is_hidden = !EVERYDAY_FLAGS.contains(&name);
+    let flag = match name {
+        "register-when" => flag.help("Choose when to register the driver [default: serving]"),
+        "state-dir" => {
+            let help = flag.get_help().cloned().unwrap_or_default();
+            flag.help(format!("{help} [default: the directory of the socket]"))
+        }
+        _ => flag,
+    };
+    flag.hide_short_help(is_hidden)
 }
 
 /// Converts the result of a CLI subcommand to an exit code, and prints the error if there is one.
@@ -164,9 +195,6 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
     create_device_files();
     let records = RecordStore::load(&socket_dir);
     let host = Arc::new(args.host.find_mounts()?);
-    if host.sees_node_mounts || options.agent.register {
-        records.enable_files();
-    }
     let context = PoolContext {
         node,
         socket_dir: socket_dir.clone(),

@@ -462,7 +462,6 @@ impl PoolSet {
     fn expected_pool_state(&self, id: ImageId, open_pool: Option<&Arc<OpenPool>>) -> ExpectedPool {
         let reason = match (open_pool, id.disk) {
             (Some(pool), None) if pool.identity.is_tentative() => {
-                self.context.records.enable_files();
                 format!(
                     "pool {DEFAULT_POOL} has never had a volume, so the disk for {} may not be mounted; mount \
                      it, or run `csi-driver-loop confirm-disk {DEFAULT_POOL}`",

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only inside test functions")]
 #![allow(clippy::disallowed_methods, reason = "the tests look for files only on working disks")]
 
+mod command_line;
 mod container;
 mod controller;
 mod crash;

@@ -308,11 +308,11 @@ async fn create_snapshot_fails_if_the_source_image_file_is_truncated_or_another_
 }
 
 #[tokio::test]
-async fn a_driver_without_volumes_creates_no_files_in_the_directory_of_its_csi_socket() {
+async fn a_driver_without_volumes_creates_only_its_records_next_to_its_csi_socket() {
     let empty = temp_dir();
     let node = TestNode::start_in(temp_dir(), empty.path().to_owned()).await;
     node.assert_conforms().await;
-    assert_eq!(run("ls", &["-A", &node.path("")]), "csi.log\ncsi.sock\n");
+    assert_eq!(run("ls", &["-A", &node.path("")]), "csi.log\ncsi.sock\ndisks\n");
 }
 
 #[tokio::test]

@@ -103,6 +103,10 @@ seLinux: false
 #     --serviceaccount=kube-system:snapshot-controller
 sidecars: false
 
+# Level of the driver's log: error, info or debug. With debug, the driver logs the request of each storage call, without
+# its secrets. Driver images before 0.2.0 support only info.
+logLevel: info
+
 # docs/guides/monitoring.md has the steps, and docs/reference/alerts.md explains the alerts. The PodMonitor and the
 # rules need the CRDs of the Prometheus Operator. They also need the labels that your Prometheus selects. For
 # kube-prometheus-stack, set the label `release` to the name of its Helm release.

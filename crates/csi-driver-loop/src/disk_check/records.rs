@@ -15,9 +15,10 @@
 //! change.
 //!
 //! The CSI specification forbids files next to the socket, but earlier versions read the records
-//! there after a rollback. So the records stay in memory until [`RecordStore::enable_files`] is
-//! called. A record that cannot be saved also stays in memory, because volumes must work while the
-//! kubelet's disk is full.
+//! there after a rollback. So the driver knowingly breaks the rule CSI-ID-174 of `verify`.
+//!
+//! A record that cannot be saved stays in memory, because volumes must work while the kubelet's
+//! disk is full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,7 +26,6 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -49,9 +49,6 @@ const FAULTY_POOLS_FILE: &str = ".troubled";
 /// has a file in a directory next to the driver's socket, and the files are cached in memory.
 pub(crate) struct RecordStore {
     dir: PathBuf,
-    /// Whether the information about the node's disks is saved to files. If this is false, the
-    /// information exists only in memory.
-    files_enabled: AtomicBool,
     /// The saved description of each disk that the node knows. The key is the name of the file that
     /// stores the description.
     cache: Mutex<BTreeMap<String, CachedRecord>>,
@@ -215,25 +212,9 @@ impl RecordStore {
     /// of that driver's socket.
     pub(crate) fn load(socket_dir: &Path) -> Self {
         let dir = socket_dir.join("disks");
-        let files_enabled = AtomicBool::new(!is_absent(&dir));
-        let records = Self { dir, files_enabled, cache: Mutex::default() };
+        let records = Self { dir, cache: Mutex::default() };
         records.reload();
         records
-    }
-
-    /// Starts saving the descriptions of the node's disks to files, now and after each later
-    /// change. Before this call, the descriptions exist only in memory.
-    ///
-    /// Under a kubelet, which gives each driver its own directory, the driver calls this function
-    /// at startup. Elsewhere, the driver calls it when the first image is created or a pool fails.
-    pub(crate) fn enable_files(&self) {
-        let was_enabled = self.files_enabled.swap(true, Ordering::SeqCst);
-        if was_enabled {
-            return;
-        }
-        for (name, cached) in self.cache.lock().iter_mut() {
-            _ = self.save_record(name, cached);
-        }
     }
 
     /// Updates the node's saved list of disks at startup. Adds the disk that an old driver version
@@ -307,9 +288,6 @@ impl RecordStore {
     /// Stores the node's description of a disk in memory and in a file. A failure to write the file
     /// is only logged.
     pub(crate) fn write(&self, disk_id: Option<&str>, record: DiskRecord) {
-        if record.has_images {
-            self.enable_files();
-        }
         let mut cache = self.cache.lock();
         let name = record_file_name(disk_id, &record.pool);
         if record.pool == DEFAULT_POOL {
@@ -397,9 +375,7 @@ impl RecordStore {
         let file = self.dir.join(FAULTY_POOLS_FILE);
         if faulty.pools.is_empty() {
             _ = remove_if_exists(&file);
-        } else if self.files_enabled.load(Ordering::SeqCst)
-            && self.faulty_pools().as_ref() != Some(faulty)
-        {
+        } else if self.faulty_pools().as_ref() != Some(faulty) {
             // An error is ignored, because the caller retries every second.
             _ = save_file(&file, &serde_json::to_vec(faulty).unwrap_or_default());
         }
@@ -445,14 +421,11 @@ impl RecordStore {
         }
     }
 
-    /// Writes the node's description of a disk to the file `name`. Does nothing until
-    /// [`enable_files`](Self::enable_files) has turned saving on.
+    /// Writes the node's description of a disk to the file `name`.
     fn save_record(&self, name: &str, cached: &mut CachedRecord) -> io::Result<()> {
-        if self.files_enabled.load(Ordering::SeqCst) {
-            let file = self.dir.join(name);
-            save_file(&file, &serde_json::to_vec(&*cached.record)?)?;
-            cached.file_version = read_file_version(&file);
-        }
+        let file = self.dir.join(name);
+        save_file(&file, &serde_json::to_vec(&*cached.record)?)?;
+        cached.file_version = read_file_version(&file);
         Ok(())
     }
 

@@ -66,9 +66,6 @@ impl PoolWatcher {
             let round = self.coordinator.current_round();
             let status = self.poll().unwrap_or_else(PoolStatus::closed);
             let state = status.health.state;
-            if matches!(state, PoolState::Missing | PoolState::Stale | PoolState::Failed) {
-                self.context.records.enable_files();
-            }
             self.publish(status);
             let interval =
                 if state == PoolState::Busy { BUSY_POLL_INTERVAL } else { POLL_INTERVAL };

@@ -85,6 +85,9 @@ spec:
             - --plugin-registration-path={{ .Values.kubeletDir }}/plugins_registry
             - --register
             - --http-endpoint=:9808
+            {{- with get (dict "error" "--quiet" "debug" "--verbose") (.Values.logLevel | default "info") }}
+            - {{ . }}
+            {{- end }}
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

@@ -34,6 +34,9 @@
 {{- if and $pools $version (ne $version .Chart.AppVersion) }}
 {{- fail (printf "pools: the image of %s has no pools; set images.driver to a newer image, or to \"\"" $version) }}
 {{- end }}
+{{- if and (ne (.Values.logLevel | default "info") "info") (include "csi-driver-loop.isBefore020" .) }}
+{{- fail "logLevel: images before 0.2.0 support only info; set images.driver to a newer image, or to \"\"" }}
+{{- end }}
 
 {{- $classes := include "csi-driver-loop.classes" . | fromJsonArray }}
 {{- range $classes }}
