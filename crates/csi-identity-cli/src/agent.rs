@@ -33,16 +33,19 @@ use crate::controllers::ControllerFlags;
 Examples:
   csi-identity agent -e /csi/csi.sock --http-endpoint :9808 \\
     --kubelet-registration-path /var/lib/kubelet/plugins/disk.acme.io/csi.sock
-  csi-identity agent -e /csi/csi.sock --http-endpoint :9808    # health only
-  csi-identity agent -e /csi/csi.sock --http-endpoint :9808 --config checks.yaml
+  csi-identity agent -e /csi/csi.sock --http-endpoint :9808 --config checks.yaml    # health only
+  csi-identity agent --csi-address /csi/csi.sock \\
+    --controllers provisioner,attacher,resizer,snapshotter \\
+    --leader-election --http-endpoint :9808    # see deploy/controller.yaml
 
 HTTP paths: /healthz, /livez, /readyz, /registrationz, /metrics. Add ?verbose for details.")]
 pub(crate) struct AgentCommand {
     /// Call the driver on this socket, such as unix:///csi/csi.sock
-    #[arg(short, long, alias = "csi-address", env = "CSI_ENDPOINT")]
+    #[arg(short, long, visible_alias = "csi-address", env = "CSI_ENDPOINT")]
     pub(crate) endpoint: Endpoint,
-    /// Run the checks in this file, which decide readiness together with the driver's Probe;
-    /// changes apply without a restart [default: $CSI_IDENTITY_CONFIG, or
+    /// Run the checks in this file, which decide readiness together with the driver's Probe
+    ///
+    /// Changes apply without a restart [default: $CSI_IDENTITY_CONFIG, or
     /// /etc/csi-identity/config.yaml]
     #[arg(short, long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
@@ -81,7 +84,7 @@ impl AgentCommand {
         };
         ensure!(
             !options.is_idle() || !initial_flags.is_idle(),
-            "nothing to do: add --register, --http-endpoint or both"
+            "nothing to do: add --register, --http-endpoint or --controllers"
         );
         let mut agent = csi_identity::Agent::bind(endpoint.clone(), options.clone()).await?;
         if replaces_upstream_registrar {

@@ -53,7 +53,7 @@ fn describe(capability: &PluginCapability) -> Option<CapabilityDescription> {
 }
 
 /// Formats the capabilities as text, with one line for each capability.
-fn to_text(response: &GetPluginCapabilitiesResponse) -> String {
+pub(crate) fn to_text(response: &GetPluginCapabilitiesResponse) -> String {
     if response.capabilities.is_empty() {
         return "none\n".to_owned();
     }

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
-use csi_controllers::{ClusterFlags, ClusterOptions, Options, Settings};
+use csi_controllers::{ClusterFlags, ClusterOptions, Options, Settings, StartError};
 use csi_identity::{AgentOptions, Endpoint, Monitor};
 use kube::Config;
 use tonic::codegen::http::Uri;
@@ -83,7 +83,14 @@ impl ControllerFlags {
             config.cluster_url = url;
         }
         let plugin_options = csi_identity::Options { endpoint, agent, ..Default::default() };
-        Ok(csi_controllers::start_with(monitor, &plugin_options, options, settings).await?)
+        match csi_controllers::start_with(monitor, &plugin_options, options, settings).await {
+            // Unlike a driver in Rust, the agent does not know whether the volumes are local.
+            Err(StartError::NoStateDir) => bail!(
+                "the provisioner needs --leader-election for network storage, or --state-dir for \
+                 volumes that are local to this node"
+            ),
+            result => Ok(result?),
+        }
     }
 
     /// Validates the flags, and decides whether the controllers manage the volumes of the whole

@@ -1,31 +1,42 @@
-//! `csi-identity demo`: runs a driver and a simulated kubelet, and prints what happens.
+//! `csi-identity demo`: shows the three calls of the Identity service, and a driver's registration.
 
-use std::fs::remove_file;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
-use csi_identity::{Check, Client, Plugin};
+use csi_identity::{CallError, Check, Client, Plugin, Service, VolumeExpansion};
 use csi_testkit::Node;
 use csi_testkit::kubelet::{Event, Fault};
 use humantime::format_rfc3339_millis;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::output::{OutputFormat, format_for_terminal};
+use crate::output::{OutputFormat, format_for_terminal, wrap_line};
+use crate::{capabilities, info};
 
 const DRIVER_NAME: &str = "disk.acme.io";
 
 /// The timeout for each wait in the demo. The whole demo normally takes about 2 seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Show a CSI driver and a kubelet at work
+/// The number of columns at which the demo wraps its lines.
+const MAX_WIDTH: usize = 100;
+
+/// The commands that the demo suggests at its end.
+const NEXT_STEPS: &str = "\
+Try it yourself. In the repository, `cargo run --` can replace `csi-identity`.
+  csi-identity serve -e /tmp/csi.sock --name disk.acme.io --vendor-version 1.2.3 &
+  csi-identity probe -e /tmp/csi.sock --wait    # then try `info` and `capabilities`
+  csi-identity verify -e /tmp/csi.sock          # or check the socket of your own driver";
+
+/// Show the three calls of the Identity service, and how a driver registers
 ///
-/// Both run in this process and use a temporary directory. Add --verbose to see every call.
+/// A driver and a simulated kubelet run in this process, and use a temporary directory. Add
+/// --verbose to see all events of the kubelet, and the driver's log.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DemoCommand {
     /// Print the steps in this format; json prints one object per line
@@ -50,19 +61,22 @@ impl DemoCommand {
 /// Runs the scenario of the demo, from the start of the kubelet to the deregistration of the
 /// driver.
 async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result<()> {
-    printer.print_step("A simulated kubelet starts. It watches a directory for driver sockets.")?;
+    printer.print_step(
+        "A simulated kubelet and a driver start. The driver's storage backend is still down.",
+    )?;
     printer.print_events_until("started").await?;
 
-    printer.print_step(
-        "A driver starts. Its backend is still down, so Probe reports that it is not ready.",
-    )?;
     // This socket never listens. It keeps other processes from getting the backend's port.
     let reservation = TcpSocket::new_v4()?;
     reservation.set_reuseaddr(true)?;
     reservation.bind(([127, 0, 0, 1], 0).into()).context("cannot bind a port on 127.0.0.1")?;
     let address = reservation.local_addr()?;
     let check = Check::tcp(&address.to_string())?.interval(Duration::from_millis(50));
-    let plugin = Plugin::new(DRIVER_NAME, env!("CARGO_PKG_VERSION"))?.check("backend", check);
+    let plugin = Plugin::new(DRIVER_NAME, "1.2.3")?
+        .served_elsewhere(Service::Controller)
+        .volume_expansion(VolumeExpansion::Online)
+        .check("backend", check)
+        .fail_while_starting();
     let (stop, stopped) = oneshot::channel::<()>();
     let mut driver_task =
         tokio::spawn(plugin.run_until(node.options(DRIVER_NAME), async { _ = stopped.await }));
@@ -77,7 +91,8 @@ async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result
     printer.print_step("The driver stops. The kubelet deregisters it.")?;
     drop(stop);
     driver_task.await?.context("the driver failed")?;
-    printer.print_events_until("deregistered").await
+    printer.print_events_until("deregistered").await?;
+    printer.print_step(NEXT_STEPS)
 }
 
 /// Runs the steps of the demo during which the driver runs. The driver's backend is at `address`.
@@ -87,24 +102,32 @@ async fn run_steps_with_driver(
     printer: &mut DemoPrinter<'_>,
 ) -> anyhow::Result<()> {
     let client = Client::new(node.endpoint(DRIVER_NAME), STEP_TIMEOUT);
-    printer.probe_until(&client, "not ready").await?;
+    let get_info = async || client.plugin_info().await.map(|info| info::to_text(&info));
+    let probe = async || Ok(format!("ready: {}", client.probe().await?.unwrap_or(true)));
+
+    printer.print_step("1. Who is the driver? Kubernetes will know it by this name.")?;
+    printer.call_until("GetPluginInfo", get_info, "vendor_version").await?;
+
+    printer.print_step("2. What can it do? Kubernetes uses only what the driver declares.")?;
+    printer.print_response(
+        "GetPluginCapabilities",
+        &capabilities::to_text(&client.capabilities().await?),
+    )?;
+
+    printer
+        .print_step("3. Is it ready? Not yet, and this driver says why. The registration waits.")?;
+    printer.call_until("Probe", probe, &address.to_string()).await?;
 
     printer.print_step("The backend comes up. The driver registers with the kubelet.")?;
     let backend = TcpListener::bind(address).await?;
-    printer.probe_until(&client, "ready").await?;
+    printer.call_until("Probe", probe, "ready: true").await?;
     printer.print_events_until("registered").await?;
 
     printer.print_step("The backend goes down and comes back. The driver stays registered.")?;
     drop(backend);
-    printer.probe_until(&client, "not ready").await?;
+    printer.call_until("Probe", probe, "ready: false").await?;
     let _backend = TcpListener::bind(address).await?;
-    printer.probe_until(&client, "ready").await?;
-
-    printer
-        .print_step("Somebody deletes the registration socket. The driver creates a new one.")?;
-    let registry = node.options(DRIVER_NAME).agent.plugin_registration_path;
-    remove_file(registry.join(format!("{DRIVER_NAME}-reg.sock")))?;
-    printer.print_events_until("registered").await?;
+    printer.call_until("Probe", probe, "ready: true").await?;
 
     printer.print_step("The kubelet restarts and refuses the driver once. The driver retries.")?;
     node.kubelet().set_faults(vec![Fault::RefuseFirst(1)]);
@@ -114,21 +137,18 @@ async fn run_steps_with_driver(
     Ok(())
 }
 
-/// Prints the steps of the demo, the results of Probe, and the events of the simulated kubelet.
+/// Prints the steps of the demo, the driver's responses, and the events of the simulated kubelet.
 struct DemoPrinter<'a> {
     out: &'a mut dyn Write,
     format: OutputFormat,
     events: watch::Receiver<Vec<Event>>,
     /// The number of events of the simulated kubelet that the demo has already printed or skipped.
     handled_events: usize,
-    /// Whether the demo prints the kubelet's GetInfo and NodeGetInfo calls. This becomes `false`
-    /// after the first registration, because later registrations repeat the same calls.
-    shows_calls: bool,
 }
 
 impl<'a> DemoPrinter<'a> {
     fn new(out: &'a mut dyn Write, format: OutputFormat, node: &Node) -> Self {
-        Self { out, format, events: node.kubelet().events(), handled_events: 0, shows_calls: true }
+        Self { out, format, events: node.kubelet().events(), handled_events: 0 }
     }
 
     /// Prints the sentence that introduces the next step of the demo.
@@ -143,62 +163,61 @@ impl<'a> DemoPrinter<'a> {
         Ok(self.out.flush()?)
     }
 
-    /// Calls Probe repeatedly until the description of the result starts with `expected`, such as
-    /// "ready" or "not ready". Then prints that description.
-    async fn probe_until(&mut self, client: &Client, expected: &str) -> anyhow::Result<()> {
-        let mut state = "no response".to_owned();
-        let expected_state = async {
+    /// Repeats a call until the text of its response or error contains `expected`, and prints that
+    /// text.
+    async fn call_until(
+        &mut self,
+        method: &str,
+        call: impl AsyncFn() -> Result<String, CallError>,
+        expected: &str,
+    ) -> anyhow::Result<()> {
+        let mut text = "no response".to_owned();
+        let expected_result = async {
             loop {
-                state = match client.probe().await {
-                    Ok(Some(false)) => "not ready yet".to_owned(),
-                    Ok(_) => "ready".to_owned(),
-                    Err(error) => error.to_string(),
-                };
-                if state.starts_with(expected) {
+                text = call().await.unwrap_or_else(|error| error.to_string());
+                if text.contains(expected) {
                     return;
                 }
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(STEP_TIMEOUT, expected_state).await.with_context(|| {
-            format!("Probe did not return {expected:?} in time; last result: {state}")
+        timeout(STEP_TIMEOUT, expected_result).await.with_context(|| {
+            format!("{method} did not return {expected:?} in time; last result: {text}")
         })?;
+        self.print_response(method, &text)
+    }
+
+    /// Prints the driver's response to a call.
+    fn print_response(&mut self, method: &str, text: &str) -> anyhow::Result<()> {
         let time = format_rfc3339_millis(SystemTime::now()).to_string();
+        self.print_event(&json!({"time": time, "event": method, "message": text.trim_end()}))
+    }
+
+    /// Prints an event as JSON, or prints its fields `event` and `message` as two columns.
+    fn print_event(&mut self, event: &Value) -> anyhow::Result<()> {
         match self.format {
             OutputFormat::Text => {
-                writeln!(self.out, "  {} {:<12} {state}", &time[11..23], "Probe")?;
+                let mut label = event["event"].as_str().unwrap_or_default();
+                for line in event["message"].as_str().unwrap_or_default().split('\n') {
+                    let row = wrap_line(&format!("  {label:<21}  {line}"), MAX_WIDTH);
+                    writeln!(self.out, "{}", format_for_terminal(&row))?;
+                    label = "";
+                }
             }
-            OutputFormat::Json => {
-                let event = json!({"time": time, "event": "Probe", "message": state});
-                writeln!(self.out, "{event}")?;
-            }
+            OutputFormat::Json => writeln!(self.out, "{event}")?,
         }
         Ok(self.out.flush()?)
     }
 
-    /// Prints the kubelet's events, up to and including the next event that has the name
-    /// `last_event`.
+    /// Waits for the kubelet's next event that has the name `last_event`, and prints that event.
+    /// With `--verbose` or as JSON, the events before it are printed too.
     async fn print_events_until(&mut self, last_event: &str) -> anyhow::Result<()> {
-        let is_verbose = tracing::enabled!(tracing::Level::DEBUG);
+        let shows_all =
+            self.format == OutputFormat::Json || tracing::enabled!(tracing::Level::DEBUG);
         loop {
             let event = self.next_event(last_event).await?;
-            let is_shown = match event.name() {
-                "started" | "discovered" | "removed" | "registered" | "refused"
-                | "deregistered" => true,
-                "GetInfo" | "NodeGetInfo" => self.shows_calls,
-                _ => false,
-            };
-            if is_shown || is_verbose {
-                match self.format {
-                    OutputFormat::Text => {
-                        writeln!(self.out, "  {}", format_for_terminal(&event.to_string()))?;
-                    }
-                    OutputFormat::Json => writeln!(self.out, "{}", event.to_json())?,
-                }
-                self.out.flush()?;
-            }
-            if event.name() == "registered" {
-                self.shows_calls = false;
+            if shows_all || event.name() == last_event {
+                self.print_event(&event.to_json())?;
             }
             if event.name() == last_event {
                 return Ok(());

@@ -12,6 +12,8 @@ use crate::output::printable;
 use crate::query::QueryFlags;
 
 /// Show a driver's name, version and manifest
+///
+/// The command warns if the driver's name or version will cause problems.
 #[derive(Debug, clap::Args)]
 pub(crate) struct InfoCommand {
     #[command(flatten)]
@@ -35,7 +37,7 @@ impl InfoCommand {
 }
 
 /// Formats the name, the version and the manifest as text, with control characters escaped.
-fn to_text(info: &GetPluginInfoResponse) -> String {
+pub(crate) fn to_text(info: &GetPluginInfoResponse) -> String {
     let mut text = format!(
         "name:           {}\nvendor_version: {}\n",
         printable(&info.name),

@@ -21,6 +21,7 @@ mod output;
 mod probe;
 mod query;
 mod serve;
+mod short_help;
 mod sidecars;
 mod status;
 mod switch;
@@ -31,6 +32,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
@@ -122,7 +124,16 @@ fn main() -> ExitCode {
 /// `--timeout` into the settings that they affect. Exits the process if the arguments are invalid,
 /// or request the help or the version.
 fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
-    let matches = Cli::command().get_matches_from(args);
+    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    let matches = short_help::shorten(Cli::command()).try_get_matches_from(&args);
+    let matches = matches.unwrap_or_else(|error| {
+        if error.kind() == ErrorKind::DisplayVersion && has_value_after_version_flag(&args) {
+            let message = "--version takes no value, and prints the version of csi-identity; \
+                           `serve` sets a driver's version with --vendor-version\n";
+            clap::Error::raw(ErrorKind::TooManyValues, message).exit();
+        }
+        error.exit()
+    });
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Command::Agent(agent) = &mut cli.command
         && let Some((_, flags)) = matches.subcommand()
@@ -136,6 +147,14 @@ fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cl
         }
     }
     cli
+}
+
+/// Returns whether a value follows `--version`, as in `serve --version 1.2.3`. clap would ignore
+/// that value, and exit with 0 without running the command.
+fn has_value_after_version_flag(args: &[OsString]) -> bool {
+    let next = args.iter().skip_while(|arg| *arg != "--version" && *arg != "-V").nth(1);
+    let next = next.map(|arg| arg.to_string_lossy());
+    next.is_some_and(|arg| !arg.starts_with('-') && !Command::has_subcommand(&arg))
 }
 
 /// Converts a klog level, as in `--v=4`, to the equivalent number of `--verbose` flags.

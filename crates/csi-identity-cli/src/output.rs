@@ -125,7 +125,7 @@ fn color_outcome(line: String) -> String {
 
 /// Wraps a line between words to fit `width`. If the line is a table row, with columns separated by
 /// two spaces, the continuation is indented to the start of the last column.
-fn wrap_line(line: &str, width: usize) -> String {
+pub(crate) fn wrap_line(line: &str, width: usize) -> String {
     let last_column = line.rfind("  ").map_or(0, |gap| gap + 2);
     let indent = if last_column * 2 < width { last_column } else { 0 };
     let mut wrapped = String::new();

@@ -20,7 +20,8 @@ Exit codes:
 pub(crate) struct ProbeCommand {
     #[command(flatten)]
     query: QueryFlags,
-    /// Retry until the driver is ready or --timeout has passed
+    /// Retry until the driver is ready or --timeout has passed, even if the driver is missing or
+    /// returns errors
     #[arg(long)]
     wait: bool,
 }

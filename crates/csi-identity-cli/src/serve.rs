@@ -31,6 +31,9 @@ const PLACEHOLDER_NAME: &str = "unnamed.example.org";
 ///
 /// Describe the driver with a configuration file, flags, or both. Flags override the file. To
 /// register the driver with a kubelet, set --node-id, and use --register or `csi-identity agent`.
+///
+/// The command runs until SIGTERM or SIGINT, and serves no storage calls. It needs a name, a
+/// version, and a socket in an existing directory.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -210,15 +213,20 @@ impl ServeCommand {
             self.vendor_version.map(Into::into),
         );
         let info = &mut settings.plugin_info;
-        // A file with only one response may lack the name. The placeholder is safe only without a
-        // node ID, because the driver can then never be registered.
-        if file.is_some_and(|file| file.is_response)
-            && info.name.is_none()
-            && self.node_id.is_none()
-        {
-            tracing::warn!("the driver is called {PLACEHOLDER_NAME}; set --name to change that");
-            info.name = Some(PLACEHOLDER_NAME.parse()?);
-            info.vendor_version.get_or_insert_with(|| "0.0.0".to_owned().into());
+        // A file with only one response may lack the name and the version.
+        if file.is_some_and(|file| file.is_response) {
+            // The placeholder is safe only without a node ID, because the driver can then never be
+            // registered.
+            if info.name.is_none() && self.node_id.is_none() {
+                tracing::warn!(
+                    "the driver is called {PLACEHOLDER_NAME}; set --name to change that"
+                );
+                info.name = Some(PLACEHOLDER_NAME.parse()?);
+            }
+            if info.vendor_version.is_none() {
+                tracing::warn!("the driver has version 0.0.0; set --vendor-version to change that");
+                info.vendor_version = Some("0.0.0".to_owned().into());
+            }
         }
         settings.plugin_info.manifest.extend(self.manifest);
         let capabilities = &mut settings.plugin_capabilities.capabilities;

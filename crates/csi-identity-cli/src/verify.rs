@@ -57,7 +57,7 @@ Examples:
   helm template ./chart | csi-identity verify --manifests -")]
 pub(crate) struct VerifyCommand {
     /// Call the driver at this socket, such as unix:///run/csi/csi.sock
-    #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present_any = ["command", "list", "manifests"])]
+    #[arg(short, long, env = "CSI_ENDPOINT")]
     endpoint: Option<Endpoint>,
     /// Call the Controller service at this socket
     ///
@@ -157,6 +157,11 @@ impl VerifyCommand {
             self.list_rules(out)?;
             return Ok(ExitCode::SUCCESS);
         }
+        ensure!(
+            self.has_driver() || !self.manifests.is_empty(),
+            "nothing to check: add --endpoint for a running driver, --command to start a driver, \
+             or --manifests"
+        );
         // An input file may also be an output file, so the inputs are read before the outputs are
         // truncated.
         let inputs = self.read_inputs();

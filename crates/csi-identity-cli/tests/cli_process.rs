@@ -195,6 +195,20 @@ pub(crate) fn isolated_command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// Returns the commands that the help lists, such as `serve` and `config check`.
+pub(crate) fn all_commands() -> Vec<String> {
+    let mut names = Vec::new();
+    for parent in ["", "config "] {
+        let help = run_cli(&format!("{parent}--help")).stdout;
+        let list = help.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
+        // A long description continues on a line that begins with more spaces.
+        let commands = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let commands = commands.filter(|command| !["", "help"].contains(command));
+        names.extend(commands.map(|command| format!("{parent}{command}")));
+    }
+    names
+}
+
 /// Returns the shell command that runs `csi-identity serve` with these flags.
 pub(crate) fn serve_in_shell(flags: &str) -> String {
     let binary = binary_path().display().to_string().replace('\'', r"'\''");

@@ -8,7 +8,8 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::cli_process::{
-    CliOutput, CliProcess, free_port, poll_until_some, run_cli, serve_in_shell, temp_dir, wait_for,
+    CliOutput, CliProcess, all_commands, free_port, poll_until_some, run_cli, serve_in_shell,
+    temp_dir, wait_for,
 };
 use crate::test_node::{TestNode, wait_for_registration_state};
 
@@ -35,6 +36,10 @@ fn usage_errors_exit_with_2_and_write_only_to_stderr() {
         ("kubelet", "--root-dir"),
         ("kubelet --root-dir /dev/null --fault nope", "nope"),
         ("verify", "--endpoint"),
+        ("verify", "--command"),
+        ("verify", "--manifests"),
+        ("serve --name a.io --version 1", "--vendor-version"),
+        ("-v kubelet -V 1.30 --once", "takes no value"),
         ("verify -e /run/csi.sock --profile nope", "nope"),
         ("bench", "--endpoint"),
         ("demo --nope", "--nope"),
@@ -76,9 +81,67 @@ fn the_help_output_lists_the_subcommands_and_their_flags() {
         run_cli(&format!("{command} --help")).assert_exit(0, &["Usage: csi-identity", command]);
     }
     run_cli("help serve").assert_exit(0, &["--vendor-version", "--socket-mode", "CSI_ENDPOINT"]);
-    for args in ["--version", "-V"] {
+    for args in ["--version", "-V", "serve --version", "config check -V", "-V serve"] {
         run_cli(args).assert_exit(0, &["csi-identity", env!("CARGO_PKG_VERSION")]);
     }
+}
+
+#[test]
+fn the_short_help_of_each_command_fits_on_one_screen_and_points_to_the_long_help() {
+    for command in all_commands().into_iter().chain([String::new()]) {
+        let help = run_cli(&format!("{command} -h"));
+        help.assert_exit(0, &["Use --help to see all flags"]);
+        assert_fits_on_one_screen(&help.stdout);
+    }
+    run_cli("agent -h").assert_exit(0, &["deploy/controller.yaml"]);
+    run_cli("agent --help").assert_exit(0, &["deploy/controller.yaml", "--kube-api-qps"]);
+}
+
+#[track_caller]
+fn assert_fits_on_one_screen(text: &str) {
+    assert!(text.lines().count() <= 45 && text.lines().all(|line| line.len() <= 100), "{text}");
+}
+
+#[test]
+fn an_agent_with_controllers_names_the_missing_flag_and_reads_no_unnamed_kubeconfig() {
+    let node = TestNode::new();
+    let agent = format!("agent --csi-address {} --controllers provisioner", node.socket());
+    run_cli(&agent).assert_exit(2, &["--leader-election for network storage", "--state-dir"]);
+    let kubeconfig = node.path("kubeconfig");
+    fs::write(&kubeconfig, "an invalid file, which would cause another error").unwrap();
+    let agent = format!("{agent},attacher,resizer,snapshotter --leader-election");
+    let output =
+        CliProcess::start_with(&agent, |command| command.env("KUBECONFIG", &kubeconfig)).wait();
+    output.assert_exit(2, &["outside a pod, set --kubeconfig"]);
+    assert_eq!(output.stderr.matches("not found").count(), 1, "{output:#?}");
+}
+
+#[test]
+fn a_driver_registers_with_a_relative_registration_directory() {
+    let node = TestNode::new();
+    let _driver = node.start_driver();
+    let agent = format!(
+        "agent -e {} --register --plugin-registration-path plugins_registry",
+        node.socket()
+    );
+    let _agent = CliProcess::start_with(&agent, |command| command.current_dir(node.path("")));
+    node.start_kubelet("").wait_for_event("registered", 1);
+}
+
+#[test]
+fn serve_command_needs_no_version_for_a_single_response_with_the_name_flag() {
+    let node = TestNode::new();
+    let socket = node.socket();
+    let file = node.path("response.json");
+    fs::write(&file, r#"{"ready": true}"#).unwrap();
+    let _driver = CliProcess::start(&format!("serve -e {socket} --config {file} --name a.io"));
+    run_until_connected(&format!("info -e {socket}")).assert_exit(0, &["a.io", "0.0.0"]);
+}
+
+#[test]
+fn a_change_of_readiness_is_logged_in_plain_words() {
+    let log = TestNode::new().start_driver().stop().stderr;
+    assert!(log.contains(r#"readiness="stopping" reason="shutting down""#), "{log}");
 }
 
 #[test]
@@ -327,6 +390,34 @@ fn bench_command_measures_each_rpc_and_exits_with_1_if_calls_fail() {
     }
     let _driver = node.start_failing_driver();
     run_cli(&format!("{bench} --rpc probe")).assert_exit(1, &["FAILED_PRECONDITION"]);
+}
+
+#[test]
+fn demo_command_shows_the_three_calls_in_order_on_one_screen() {
+    let demo = run_cli("demo");
+    assert_eq!((demo.code, &*demo.stderr), (0, ""));
+    assert_fits_on_one_screen(&demo.stdout);
+    let mut rest = demo.stdout.as_str();
+    for text in [
+        "GetPluginInfo",
+        "disk.acme.io",
+        "GetPluginCapabilities",
+        "CONTROLLER_SERVICE",
+        "NOT_READY: backend: cannot connect",
+        "ready: true",
+        "  registered",
+        "ready: false",
+        "csi-identity verify",
+    ] {
+        rest = rest.split_once(text).unwrap_or_else(|| panic!("no {text:?} in {rest}")).1;
+    }
+}
+
+#[test]
+fn demo_command_with_verbose_flag_adds_the_kubelets_calls_and_the_drivers_log() {
+    let demo = run_cli("demo --verbose");
+    demo.assert_exit(0, &["GetPluginInfo", "NodeGetInfo"]);
+    assert!(demo.stderr.contains("driver registered"), "{demo:#?}");
 }
 
 #[test]

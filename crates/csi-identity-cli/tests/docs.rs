@@ -134,17 +134,11 @@ fn readmes_of_crates_show_code_that_compiles() {
 
 #[test]
 fn the_command_reference_names_each_command_and_config_key() {
-    let page = read("docs/reference/commands.md") + &read("docs/reference/configuration.md");
-    let mut names = Vec::new();
+    // The generated sections name every command anyway.
+    let introduction = read("docs/reference/cli.md").split_once("\n## ").unwrap().0.to_owned();
+    let page = introduction + &read("docs/reference/configuration.md");
+    let mut names = cli_process::all_commands();
     let schema = cli_process::run_cli("config schema").json();
-    for parent in ["", "config "] {
-        let help = cli_process::run_cli(&format!("{parent}--help")).stdout;
-        let list = help.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap().0;
-        // A long description continues on a line that begins with more spaces.
-        let commands = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-        let commands = commands.filter(|command| !["", "help"].contains(command));
-        names.extend(commands.map(|command| format!("{parent}{command}")));
-    }
     collect_schema_keys(&schema, &mut names);
     for name in ["wait-registered", "config check", "vendor_version", "health_service"] {
         assert!(names.iter().any(|found| found == name), "{name} is not in {names:?}");
@@ -155,7 +149,7 @@ fn the_command_reference_names_each_command_and_config_key() {
         let is_command = |span: &str| format!("{span} ").starts_with(&format!("{name} "));
         !spans.iter().any(|span| is_command(span) || span.split('.').any(|key| key == name))
     });
-    assert!(names.is_empty(), "commands.md and configuration.md lack {names:?}");
+    assert!(names.is_empty(), "cli.md and configuration.md lack {names:?}");
 }
 
 #[test]

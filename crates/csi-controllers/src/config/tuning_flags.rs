@@ -109,7 +109,7 @@ settings! {
         /// Wait at most this long before a retry
         #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_nonzero_duration)]
         retry_interval_max: Duration,
-        /// Reread all Kubernetes objects and retry failed operations this often; 0 means 10m, except that controllers on each node reread only once an hour
+        /// Reread all Kubernetes objects and retry failed operations this often; 0 means 10m, except that controllers on each node reread only once an hour. With any value, rereads are at least 100ms per object apart, and at least 10s apart, or 10s per node for controllers on each node
         #[arg(long, visible_alias = "resync", value_name = "TIME", default_value = "0", value_parser = parse_bounded_duration)]
         resync_period: Duration,
         /// Limit the requests to the API server per second [default: no limit]

@@ -24,9 +24,14 @@ pub(super) struct ManifestFlags {
 }
 
 impl ManifestFlags {
+    /// Returns whether the command line has no `--manifests`.
+    pub(super) fn is_empty(&self) -> bool {
+        self.manifests.is_empty()
+    }
+
     /// Reads and parses all manifest files. Returns `None` if `--manifests` was not given.
     pub(super) fn read(&self) -> anyhow::Result<Option<Manifests>> {
-        if self.manifests.is_empty() {
+        if self.is_empty() {
             return Ok(None);
         }
         let mut manifests = Manifests::default();
