@@ -90,6 +90,18 @@ fn run_examples(is_selected: impl Fn(&str) -> bool) {
     }
 }
 
+#[test]
+fn each_readme_quotes_the_real_output_of_the_demo() {
+    let output = cli_process::run_cli("demo").stdout;
+    for readme in ["README.md", "README.zh-CN.md"] {
+        let blocks = code_blocks(&repository_root().join(readme));
+        let quote = blocks.iter().find(|block| block.text.contains("GetPluginInfo")).unwrap();
+        for part in quote.text.split("...") {
+            assert!(output.contains(part), "{readme} has\n{part}\nbut the demo prints\n{output}");
+        }
+    }
+}
+
 // The tests of the crate csi-identity run the example itself.
 #[test]
 fn the_identity_tutorial_contains_an_unchanged_copy_of_the_example_driver_code() {
