@@ -69,8 +69,8 @@
 //! has a sidecar, and has the driver's name or the image of that DaemonSet.
 //! [`Driver::workload_failures`] says why the pods of these workloads do not run.
 //!
-//! A rollout cannot finish if a pod has been unschedulable for a minute or unready for ten minutes,
-//! or if a Deployment is paused or has exceeded its `progressDeadlineSeconds`.
+//! A rollout cannot finish if a pod has been unschedulable for a minute, or unready or terminating
+//! for ten minutes, or if a Deployment is paused or has exceeded its `progressDeadlineSeconds`.
 //!
 //! # Leases
 //!
@@ -115,7 +115,8 @@
 //! NodeUnstageVolume is shown only when a pod on another node needs the volume.
 //!
 //! Nothing watches the mounts of running containers. A dead mount is shown only after a container
-//! has failed to restart, and while the event about that failure exists.
+//! has failed to restart, and while the event about that failure exists. Older kubelets may stop
+//! repeating that event, which then expires after an hour.
 
 mod common_fields;
 mod consumer_pods;
