@@ -98,8 +98,8 @@ pub(super) static RULES: &[Rule] = &[
         title: "The driver does not abort calls",
         severity: Breaks(&[Kubernetes, Nomad]),
         source: "gRPC over HTTP/2",
-        reason: "Callers get UNAVAILABLE or INTERNAL, and the sidecars exit when they lose their \
-            connection.",
+        reason: "Callers get UNAVAILABLE or INTERNAL, and the upstream controller sidecars exit \
+            when they lose their connection.",
         fix: "Look for a crash in the driver's log, and for timeouts in the settings of its \
               server.",
         test: EachSocket(|socket| {
