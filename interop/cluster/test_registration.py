@@ -141,6 +141,7 @@ def test_plugin_is_registered_again_after_each_restart(kubelet):
     terminate(plugin)
 
 
+@pytest.mark.timeout(600)
 def test_driver_and_agent_in_a_daemonset():
     manifest = (INTEROP.parent / "deploy/daemonset.yaml").read_text()
     kubelet = RealKubelet()
@@ -170,6 +171,10 @@ def test_driver_and_agent_in_a_daemonset():
     kubelet.delete_csinode()
     kubelet.start()
     expect("`plugins_registry` is removed, and the kubelet restarts")
+    # The agent exits, and the driver fails its livenessProbe. Both containers then mount the new directory.
+    shutil.rmtree(cluster.KUBELET / "plugins" / NAME)
+    until("the agent exits", lambda: not is_registered(NAME), 60)
+    until("the driver is registered in its new directory", lambda: is_registered(NAME), 120)
     kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=60s")
     if not cluster.version.is_before("1.22"):
         expect_surge_to_wait()

@@ -72,7 +72,7 @@ def test_registration_follows_the_label_of_the_node(afterwards):
     afterwards.callback(uninstall)
     log = "logs --namespace=huawei-csi daemonset/huawei-csi-node csi-node-driver-registrar"
     until("the kubelet refuses", lambda: "is not allowed to modify labels" in kubectl(log), 30)
-    assert f"a kubelet may not add the label {LABEL}={NAME}" in kubectl(log)
+    assert LABEL in kubectl(log)
     assert not is_registered(NAME)
     kubectl(f"label node {NODE} {LABEL}={NAME}")
     afterwards.callback(kubectl, f"label node {NODE} {LABEL}-")

@@ -22,7 +22,6 @@ INFO = "OK", {"type": "CSIPlugin", "name": NAME, "endpoint": HOST_PATH, "support
 DIFFERENCES = {
     "The registration socket is created": (0o700, 0o600),
     "Another registrar uses the registration socket": ("the socket is gone", "the socket listens"),
-    "A restarted kubelet calls GetInfo while the driver is down": ((INFO, True), (("UNAVAILABLE", {}), False)),
     # Regular expressions for the body, by the driver's state
     "Probe fails, hangs or cannot connect": (
         {
@@ -109,12 +108,11 @@ def test_a_second_registrar_replaces_the_socket_or_waits(registered, expected):
     )
 
 
-def test_get_info_succeeds_or_removes_the_socket_while_the_driver_is_down(registered, expected):
+def test_get_info_succeeds_while_the_driver_is_down(registered):
     registered.driver.stop()
-    assert_soon(
-        lambda: (registered.call("GetInfo"), registered.registration.exists()),
-        expected["A restarted kubelet calls GetInfo while the driver is down"],
-    )
+    assert registered.get(LIVENESSPROBE)[0] == 500
+    assert registered.call("GetInfo") == INFO
+    assert registered.registration.exists()
 
 
 @pytest.mark.parametrize(

@@ -178,12 +178,15 @@ fn the_kubelet_refuses_a_driver_with_a_reserved_topology_label_unless_the_node_a
     let label = "topology.kubernetes.io/protocol.iscsi=csi.huawei.com";
     let node = TestNode::new();
     let _driver = node.start_driver_with(&format!("--node-id node-1 --topology {label}"));
+    let agent = node.start_agent("");
+    wait_for(|| agent.stderr().contains(&format!("a kubelet may not add the label {label}")));
+    agent.stop();
     let registrar = start_registrar(&node);
-    wait_for(|| registrar.stderr().contains(&format!("a kubelet may not add the label {label}")));
     // The kubelet prints its refusal before it notifies the registrar, so it has to keep running.
     let kubelet = node.start_kubelet("");
     kubelet.wait_for_event("refused", 1);
-    assert_eq!(registrar.wait().code, 1);
+    let output = registrar.wait();
+    assert!(output.code == 1 && output.stderr.contains("protocol.iscsi"), "{output:?}");
     drop(kubelet);
     let _registrar = start_registrar(&node);
     node.start_kubelet(&format!("--node-label {label}")).wait_for_event("registered", 1);
@@ -237,19 +240,40 @@ fn the_registrar_sidecar_exits_if_it_cannot_create_its_socket_unless_another_reg
 }
 
 #[test]
-fn the_registrar_sidecar_keeps_the_registration_if_a_restarted_driver_has_another_topology() {
+fn the_registrar_sidecar_exits_if_the_kubelet_restarts_while_the_driver_is_down() {
     let node = TestNode::new();
-    let driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=a");
+    let driver = node.start_driver();
     let registrar = start_registrar(&node);
     let kubelet = node.start_kubelet_for(&registrar, "");
     wait_for_registration_state(&registrar, "registered");
+    drop(kubelet);
     driver.stop();
-    wait_for(|| registrar.http_get("/registrationz").body != "registered");
-    let _driver = node.start_driver_with("--node-id node-1 --topology acme.io/zone=b");
-    wait_for(|| registrar.http_get("/registrationz").body == "registered");
-    registrar.stop();
-    kubelet.wait_for_event("deregistered", 1);
-    assert_eq!(kubelet.events("GetInfo").len(), 1);
+    let _kubelet = node.start_kubelet("");
+    let output = registrar.wait();
+    assert!(output.code == 1 && output.stderr.contains("kubelet refused"), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn livenessprobe_logs_each_change_of_the_drivers_health_once() {
+    let node = TestNode::new();
+    let driver = FakePlugin::start(&node.socket().parse().unwrap(), &[]).unwrap();
+    let flags = format!("--csi-address={} --probe-timeout=60s --health-port=PORT", node.socket());
+    let sidecar = start_sidecar(LIVENESSPROBE, &flags);
+    assert_eq!(sidecar.http_get("/healthz").status, 200);
+    for (faults, status, level, text) in [
+        (&[Fault::NotReady][..], 500, "WARN", "not ready"),
+        (&[Fault::ProbeFails], 500, "WARN", "INTERNAL"),
+        (&[Fault::NotReady], 500, "WARN", "not ready"),
+        (&[], 200, "INFO", "healthy again"),
+    ] {
+        let old_len = sidecar.stderr().len();
+        driver.set_faults(faults);
+        for _ in 0..2 {
+            assert_eq!(sidecar.http_get("/healthz").status, status);
+        }
+        let log = sidecar.stderr().split_off(old_len);
+        assert!(log.lines().count() == 1 && log.contains(level) && log.contains(text), "{log}");
+    }
 }
 
 #[test]

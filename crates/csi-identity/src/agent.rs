@@ -10,7 +10,9 @@
 //! | [`health`] | serves the health endpoints and `/metrics` |
 //! | [`prober`] | calls Probe, once for all concurrent callers |
 //! | [`monitor`] | shows the readiness and the registration to other code in the process |
+//! | [`deleted_mounts`] | notices that a mounted directory was deleted |
 
+mod deleted_mounts;
 mod health;
 pub(crate) mod monitor;
 pub(crate) mod options;
@@ -28,6 +30,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::deleted_mounts::wait_for_deleted_directory;
 use self::health::HealthServer;
 use self::prober::Prober;
 use self::registration::Registrar;
@@ -41,6 +44,7 @@ use crate::{AgentOptions, AgentStatus, Checks, Error, Metrics, Monitor, Readines
 /// includes registration and health checks.
 #[derive(Debug)]
 pub struct Agent {
+    driver_endpoint: Endpoint,
     /// The component that registers the driver with the kubelet, or `None` if registration is off.
     registrar: Option<Registrar>,
     health: Arc<HealthServer>,
@@ -92,14 +96,22 @@ impl Agent {
         let Monitor { prober, registration } = monitor.clone();
         let registrar = if options.registers() {
             let prober = Arc::clone(&prober);
-            Some(Registrar::new(driver_endpoint, options.clone(), prober, registration))
+            Some(Registrar::new(driver_endpoint.clone(), options.clone(), prober, registration))
         } else {
             None
         };
         let status = registrar.as_ref().map(Registrar::status);
         let checks = Checks::new(prober.agent_checks.clone(), prober.metrics.clone());
         let health = Arc::new(HealthServer::new(prober, &options, status));
-        Ok(Self { registrar, health, monitor, checks, listeners, is_in_driver_process: false })
+        Ok(Self {
+            driver_endpoint,
+            registrar,
+            health,
+            monitor,
+            checks,
+            listeners,
+            is_in_driver_process: false,
+        })
     }
 
     /// Marks the agent as running in the driver's own process.
@@ -124,10 +136,13 @@ impl Agent {
     /// Makes the agent stop with an error where node-driver-registrar exits: if the kubelet refuses
     /// the driver, if the driver returns no valid name, or if the registration socket cannot be
     /// created. The agent still waits for a driver that does not listen yet.
+    ///
+    /// The agent also calls only GetPluginInfo, until something asks for the driver's readiness.
     #[doc(hidden)]
     pub fn imitate_node_driver_registrar(mut self) -> Self {
         if let Some(registrar) = &mut self.registrar {
             registrar.imitate_upstream();
+            self.monitor.prober.probe_only_on_demand();
         }
         self
     }
@@ -190,7 +205,7 @@ impl Agent {
     ///
     /// Returns [`Error::Refused`] if the kubelet refuses the driver and
     /// [`AgentOptions::exit_on_refusal`] is set. Returns [`Error::RegistryRemoved`] if the mounted
-    /// registration directory was deleted.
+    /// registration directory, or the mounted directory of the driver's socket, was deleted.
     pub async fn run_until(self, shutdown: impl Future<Output = ()> + Send) -> Result<(), Error> {
         let mut http_servers = JoinSet::new();
         for listener in self.listeners {
@@ -198,14 +213,26 @@ impl Agent {
         }
         let mut check_tasks = JoinSet::new();
         check_tasks.spawn(self.checks.run());
-        check_tasks.spawn(self.monitor.prober.publish_check_changes());
+        let prober = self.monitor.prober;
+        check_tasks.spawn(Arc::clone(&prober).publish_check_changes());
         let mut shutdown = pin!(shutdown);
-        let result = match self.registrar {
-            Some(registrar) => registrar.run(&mut shutdown).await,
-            None => {
-                shutdown.as_mut().await;
-                Ok(())
+        let registration = async {
+            match self.registrar {
+                Some(registrar) => registrar.run(&mut shutdown).await,
+                None => {
+                    shutdown.as_mut().await;
+                    Ok(())
+                }
             }
+        };
+        // A registrar that needed only the driver's name keeps running, because its exit would
+        // deregister the driver.
+        let needs_driver = || prober.is_in_use() || prober.metrics.driver_name().is_none();
+        let deletion = wait_for_deleted_directory(self.driver_endpoint.path(), needs_driver);
+        let result = tokio::select! {
+            result = registration => result,
+            // The driver's own process is left to its `/livez`, which fails without the socket.
+            directory = deletion, if !self.is_in_driver_process => Err(Error::RegistryRemoved(directory)),
         };
         let can_fail_livez = self.is_in_driver_process && !http_servers.is_empty();
         let result = match result {

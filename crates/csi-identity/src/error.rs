@@ -29,8 +29,8 @@ pub enum Error {
     /// [`AgentOptions::exit_on_refusal`](crate::AgentOptions::exit_on_refusal) is set.
     #[error("kubelet refused the driver: {0}")]
     Refused(String),
-    /// The kubelet's `plugins_registry` directory was deleted. Only a restarted container can mount
-    /// the new directory.
+    /// A mounted directory was deleted: the kubelet's `plugins_registry`, or the directory of the
+    /// driver's socket. Only a restarted container can mount the new directory.
     #[error("{} was removed while it was mounted here; restart the container", .0.display())]
     RegistryRemoved(std::path::PathBuf),
     /// A second SIGTERM or SIGINT arrived before all running calls had finished.

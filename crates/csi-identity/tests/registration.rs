@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use csi_identity::proto::pluginregistration::v1::registration_client::RegistrationClient;
 use csi_identity::proto::pluginregistration::v1::{InfoRequest, PluginInfo, RegistrationStatus};
@@ -13,7 +14,7 @@ use grpc_socket::{Authority, BindOptions, Channel, ConnectOptions, Listener, Pat
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::{HeldClock, TEST_TIMEOUT, temp_dir, wait_until};
 
@@ -170,10 +171,7 @@ async fn registrar_stops_with_an_error_if_the_plugins_registry_directory_of_the_
 {
     for is_in_driver_process in [false, true] {
         let node = TestNode::new();
-        // This path imitates a mount: it still leads to the directory after the directory is
-        // deleted.
-        let directory = File::open(node.path("plugins_registry")).unwrap();
-        let path = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+        let (_directory, path) = imitate_mount(node.path("plugins_registry"));
         let agent = AgentOptions { plugin_registration_path: path.clone(), ..node.agent_options() };
         let plugin = Plugin::new("disk.acme.io", "1.2.3").unwrap().node_id("node-1").unwrap();
         let task = if is_in_driver_process {
@@ -228,4 +226,73 @@ async fn the_kubelet_gets_a_response_although_its_refusal_removes_the_socket() {
     let refusal = RegistrationStatus { plugin_registered: false, error: "node is full".into() };
     let response = timeout(TEST_TIMEOUT, kubelet.notify_registration_status(refusal)).await;
     assert!(matches!(response, Ok(Ok(_))), "{response:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registrar_that_imitates_upstream_reports_a_late_driver_after_30_seconds_and_waits() {
+    let node = TestNode::new();
+    let start = Instant::now();
+    let agent = Agent::bind(node.driver_socket(), node.agent_options()).await.unwrap();
+    let status = agent.status().unwrap();
+    tokio::spawn(agent.imitate_node_driver_registrar().run_until(std::future::pending()));
+    wait_until(async || status.borrow().problem).await;
+    assert_eq!(start.elapsed().as_secs(), 30);
+    assert!(status.borrow().reason.contains("plugins/csi.sock"), "{:?}", status.borrow());
+    let _plugin = node.serve_plugin_with_node_id("node-1");
+    wait_until(async || node.registration_socket().exists()).await;
+}
+
+/// Opens a directory, and returns a path that imitates a mount. While the file is open, the path
+/// leads to the directory, even after the directory is deleted.
+fn imitate_mount(directory: PathBuf) -> (File, PathBuf) {
+    let file = File::open(directory).unwrap();
+    let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    (file, path)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_that_needs_the_driver_stops_if_the_mounted_socket_directory_is_deleted() {
+    for (socket, register, imitates_upstream) in [
+        ("csi.sock", true, false),
+        ("csi.sock", false, false),
+        ("csi.sock", true, true),
+        ("disk.acme.io/csi.sock", true, false),
+    ] {
+        let node = TestNode::new();
+        let (_directory, mount) = imitate_mount(node.path("plugins"));
+        let socket = Endpoint::from_path(mount.join(socket)).unwrap();
+        let options = AgentOptions { register, ..node.agent_options() };
+        let mut agent = Agent::bind(socket, options).await.unwrap();
+        if imitates_upstream {
+            agent = agent.imitate_node_driver_registrar();
+        }
+        let mut task = tokio::spawn(agent.run_until(std::future::pending()));
+        // A missing socket or subdirectory does not stop the agent.
+        timeout(Duration::from_secs(5), &mut task).await.unwrap_err();
+        fs::remove_dir(node.path("plugins")).unwrap();
+        let result = timeout(TEST_TIMEOUT, task).await.unwrap().unwrap();
+        assert!(matches!(result, Err(Error::RegistryRemoved(removed)) if removed == mount));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registrar_that_imitates_upstream_outlives_the_socket_directory_unless_it_probes() {
+    let node = TestNode::new();
+    let (_directory, mount) = imitate_mount(node.path("plugins"));
+    let plugin = node.serve_plugin_with_node_id("node-1");
+    let socket = Endpoint::from_path(mount.join("csi.sock")).unwrap();
+    let agent = Agent::bind(socket, node.agent_options()).await.unwrap();
+    let agent = agent.imitate_node_driver_registrar();
+    let monitor = agent.monitor();
+    let mut task = tokio::spawn(agent.run_until(std::future::pending()));
+    wait_until(async || node.registration_socket().exists()).await;
+    plugin.abort();
+    plugin.await.unwrap_err();
+    fs::remove_dir_all(node.path("plugins")).unwrap();
+    timeout(Duration::from_secs(5), &mut task).await.unwrap_err();
+    assert!(node.registration_socket().exists());
+
+    tokio::spawn(async move { monitor.keep_probing(Duration::from_secs(1)).await });
+    let result = timeout(TEST_TIMEOUT, task).await.unwrap().unwrap();
+    assert!(matches!(result, Err(Error::RegistryRemoved(_))));
 }

@@ -9,7 +9,9 @@ use std::time::Duration;
 use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
 use csi_identity::proto::csi::v1::node_server::{Node as NodeService, NodeServer};
 use csi_identity::proto::csi::v1::*;
-use csi_identity::{Agent, AgentOptions, Listener, Readiness, RegistrationState, ServeOptions};
+use csi_identity::{
+    Agent, AgentOptions, Client, Listener, Readiness, RegistrationState, ServeOptions,
+};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, advance, sleep, timeout};
@@ -18,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use crate::health::{http_get, read_response, start_request};
 use crate::registration::TestNode;
-use crate::{HeldClock, TEST_TIMEOUT, eventually, wait_until};
+use crate::{HeldClock, TEST_TIMEOUT, eventually, new_plugin, wait_until};
 
 /// The way in which one gRPC method of the test driver [`SlowDriver`] misbehaves: it is slow, or it
 /// fails.
@@ -296,16 +298,54 @@ async fn a_driver_without_probe_is_registered_without_a_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_registrar_that_imitates_upstream_leaves_a_failing_node_get_info_to_the_kubelet() {
+async fn a_registrar_that_imitates_upstream_makes_one_call_even_if_the_driver_restarts() {
     let node = TestNode::new();
-    let calls = SlowDriver::start(&node, "NodeGetInfo", Behaviour::Fails);
+    let driver = node.serve_plugin(new_plugin());
     let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
     let status = agent.status().unwrap();
+    let address = agent.http_address().unwrap();
     tokio::spawn(agent.run_until(pending()));
-    let start = Instant::now();
-    wait_until(async || start.elapsed() > Duration::from_secs(5)).await;
-    assert_eq!(status.borrow().state, RegistrationState::WaitingForKubelet);
-    assert_eq!(calls.count(), 1);
+    wait_until(async || status.borrow().state == RegistrationState::WaitingForKubelet).await;
+    let offered_at = status.borrow().since;
+    driver.abort();
+    driver.await.unwrap_err();
+    let _driver = node.serve_plugin(new_plugin());
+    // The missing kubelet becomes a problem after 30 s.
+    wait_until(async || status.borrow().problem).await;
+    assert_eq!(status.borrow().since, offered_at);
+    let _clock = HeldClock::new();
+    let metrics = http_get(address, "/metrics").await.body;
+    let calls: Vec<_> =
+        metrics.lines().filter(|line| line.contains("operations_seconds_count")).collect();
+    assert_eq!(calls.len(), 1, "{calls:#?}");
+    assert!(calls[0].contains("/GetPluginInfo") && calls[0].ends_with(" 1"), "{calls:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scrape_of_a_registrar_that_imitates_upstream_calls_probe_only_if_readiness_is_in_use() {
+    let clock = HeldClock::new();
+    for has_check in [false, true] {
+        let node = TestNode::new();
+        let calls = SlowDriver::start(&node, "Probe", Behaviour::Fails);
+        let agent = bind_agent(&node, true).await.imitate_node_driver_registrar();
+        let address = agent.http_address().unwrap();
+        let checks = agent.readiness();
+        tokio::spawn(agent.run_until(pending()));
+        http_get(address, "/metrics").await;
+        // This call is a marker: the driver would have received a Probe of the scrape before it.
+        Client::new(node.driver_socket(), TEST_TIMEOUT).probe().await.unwrap_err();
+        assert_eq!(calls.count(), 1);
+
+        if has_check {
+            checks.set("array", Readiness::Ready);
+        } else {
+            assert_eq!(http_get(address, "/readyz").await.code, 503);
+            advance(Duration::from_secs(10)).await;
+        }
+        let count_before = calls.count();
+        http_get(address, "/metrics").await;
+        clock.wait_until(|| calls.count() > count_before).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

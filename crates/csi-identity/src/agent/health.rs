@@ -43,7 +43,7 @@ use tokio::time::timeout;
 
 use self::connections::BusyFlag;
 pub(crate) use self::connections::bind;
-use crate::agent::prober::{Prober, is_alive, is_ready};
+use crate::agent::prober::{NOT_READY_MESSAGE, Prober, is_alive, is_ready};
 use crate::agent::registration::registration_socket_name;
 use crate::{AgentOptions, AgentStatus, Metrics, RegistrationState};
 
@@ -231,8 +231,7 @@ impl HealthServer {
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         match probe_result {
-            // livenessprobe returns the same message.
-            Ok(_) => HealthResult::new(failure_code, "driver responded but is not ready"),
+            Ok(_) => HealthResult::new(failure_code, NOT_READY_MESSAGE),
             Err(error) => HealthResult::new(failure_code, error.to_string()),
         }
     }

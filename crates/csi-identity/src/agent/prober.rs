@@ -14,6 +14,7 @@
 //! - The readiness from an older call never replaces the readiness from a newer call.
 
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -30,6 +31,9 @@ use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
 /// The result of a Probe call, which several callers can share: whether the driver is ready, or why
 /// the call failed.
 pub(crate) type SharedProbeResult = Result<bool, Arc<CallError>>;
+
+/// The description of a Probe response with `ready: false`. livenessprobe has the same message.
+pub(crate) const NOT_READY_MESSAGE: &str = "driver responded but is not ready";
 
 /// The age of the latest Probe result at which a scrape of `/metrics` starts a new Probe call.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(10);
@@ -71,6 +75,8 @@ pub(crate) struct Prober {
     /// The socket of the driver and the timeout for calling its Probe. No Probe call starts until
     /// this value is set.
     target: SetOnce<ProbeTarget>,
+    /// Whether [`probe_only_on_demand`](Self::probe_only_on_demand) was called.
+    is_on_demand: AtomicBool,
     /// The Probe call that was started last, which may still be in flight.
     latest_call: Mutex<Option<ProbeCall>>,
     /// The longer timeout for Probe calls that `allow_slow_probes` has set, or zero if that method
@@ -125,7 +131,7 @@ struct ProbeHistory {
     has_waited_for_checks: bool,
     /// Whether a process has ever listened on the driver's socket.
     has_driver_started: bool,
-    /// The Probe error that was logged last, or `None` if the latest call succeeded.
+    /// The problem that was logged last, or `None` if the driver has been ready since then.
     logged_error: Option<String>,
 }
 
@@ -151,6 +157,19 @@ impl Prober {
     /// Lets Probe calls run for up to `timeout`, even after the health requests have timed out.
     pub(crate) fn allow_slow_probes(&self, timeout: Duration) {
         *lock(&self.slow_probe_timeout) = timeout.min(MAX_SLOW_PROBE_TIMEOUT);
+    }
+
+    /// Keeps scrapes of `/metrics` from calling Probe, until a health request or a monitor has
+    /// called Probe, or a background check exists. From then on, the metrics report the readiness.
+    pub(crate) fn probe_only_on_demand(&self) {
+        self.is_on_demand.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this process reports the driver's readiness.
+    pub(crate) fn is_in_use(&self) -> bool {
+        !self.is_on_demand.load(Ordering::Relaxed)
+            || self.agent_checks.has_parts()
+            || lock(&self.latest_call).is_some()
     }
 
     /// Returns a receiver for the published readiness of the driver.
@@ -209,7 +228,7 @@ impl Prober {
                 Ok(Ok(_)) => false,
                 Ok(Err(error)) => matches!(*error, CallError::Status(_)),
                 Err(_elapsed) => {
-                    self.publish(started_at, Err(&CallError::Timeout(call_timeout)));
+                    self.publish_and_log(started_at, Err(&CallError::Timeout(call_timeout)));
                     false
                 }
             };
@@ -229,7 +248,7 @@ impl Prober {
     /// Starts a Probe call in the background if there is no result yet, or if the latest result is
     /// older than [`MAX_PROBE_AGE`]. This keeps the metrics current when nothing else calls Probe.
     pub(crate) fn refresh(self: &Arc<Self>) {
-        if self.time_until_due(MAX_PROBE_AGE).is_none() {
+        if self.is_in_use() && self.time_until_due(MAX_PROBE_AGE).is_none() {
             self.join_or_start_probe(&Handle::current());
         }
     }
@@ -243,6 +262,19 @@ impl Prober {
             history.readiness = Some(readiness);
         }
         self.publish_combined(&history);
+    }
+
+    /// Publishes the result of a Probe call and logs a change of the driver's health, unless a call
+    /// that started later has already finished.
+    fn publish_and_log(&self, started_at: Instant, result: Result<bool, &CallError>) {
+        self.publish(started_at, result);
+        // A driver in this process logs by itself that it is not ready, with the reason.
+        let is_logged_by_driver =
+            matches!(result, Ok(false)) && self.in_process_readiness.is_some();
+        let mut history = lock(&self.history);
+        if history.probed_at == Some(started_at) && !is_logged_by_driver {
+            history.log_health_change(result);
+        }
     }
 
     /// Publishes the driver's readiness again whenever the result of a background check changes,
@@ -334,8 +366,7 @@ impl Prober {
         lock(&self.history).faults = faults;
         let has_responded = matches!(result, Ok(_) | Err(CallError::Status(_)));
         self.metrics.observe_probe(has_responded, started_at.elapsed());
-        self.publish(started_at, result.as_ref().copied());
-        lock(&self.history).log_health_change(result.as_ref().err());
+        self.publish_and_log(started_at, result.as_ref().copied());
         result.map_err(Arc::new)
     }
 
@@ -392,18 +423,21 @@ pub(crate) fn is_alive(result: Result<bool, &CallError>) -> bool {
 }
 
 impl ProbeHistory {
-    /// Logs the driver's health if the error of the latest Probe differs from the previous error.
-    /// `error` is `None` after a successful call.
-    fn log_health_change(&mut self, error: Option<&CallError>) {
+    /// Logs the driver's health if the result of the latest Probe differs from the previous result.
+    fn log_health_change(&mut self, result: Result<bool, &CallError>) {
         let had_started_before = self.has_driver_started;
         let is_nobody_listening = matches!(
-            error,
-            Some(CallError::Connect(ConnectError::NotFound { .. } | ConnectError::Refused { .. }))
+            result,
+            Err(CallError::Connect(ConnectError::NotFound { .. } | ConnectError::Refused { .. }))
         );
         if !is_nobody_listening {
             self.has_driver_started = true;
         }
-        let error = error.map(CallError::to_string);
+        let error = match result {
+            Ok(true) => None,
+            Ok(false) => Some(NOT_READY_MESSAGE.to_owned()),
+            Err(error) => Some(error.to_string()),
+        };
         if error == self.logged_error {
             return;
         }

@@ -54,6 +54,9 @@ const BLOCKED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// exceeds the two minutes for which the kubelet waits for the driver.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(150);
 
+/// How long the registration waits for a usable driver, before its status reports a problem.
+const EXPECT_DRIVER_WITHIN: Duration = Duration::from_secs(30);
+
 /// The state of a driver's registration with the kubelet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "State", rename_all = "snake_case")]
@@ -264,6 +267,9 @@ struct Timer {
 /// The event that a timer of the registration waits for.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum TimerKind {
+    /// A timer for the driver to become usable. If the timer expires, the registration status
+    /// reports a problem.
+    Driver,
     /// A timer for the kubelet's first call on a new registration socket. If the timer expires, the
     /// registration status reports a problem.
     FirstCall,
@@ -276,7 +282,11 @@ enum TimerKind {
 }
 
 impl RegistrationMachine {
-    pub(crate) fn new(expect_kubelet_within: Duration, watched_directory: String) -> Self {
+    pub(crate) fn new(
+        expect_kubelet_within: Duration,
+        watched_directory: String,
+        now: Instant,
+    ) -> Self {
         let reason = "driver has not answered yet".to_owned();
         Self {
             status: AgentStatus {
@@ -290,7 +300,7 @@ impl RegistrationMachine {
             offered: None,
             wants_socket: false,
             socket_number: 0,
-            timer: None,
+            timer: Some(Timer { kind: TimerKind::Driver, deadline: now + EXPECT_DRIVER_WITHIN }),
             refusal_backoff: MIN_REFUSAL_BACKOFF,
             expect_kubelet_within,
             watched_directory,
@@ -424,6 +434,7 @@ impl RegistrationMachine {
     /// Handles a timer that has expired.
     fn handle_timer(&mut self, timer: TimerKind, now: Instant) {
         match timer {
+            TimerKind::Driver => self.status.problem = true,
             TimerKind::FirstCall => {
                 let reason = format!(
                     "no kubelet connected within {}; check that its --root-dir makes it watch {}. \
@@ -451,9 +462,13 @@ impl RegistrationMachine {
             }
             Err(error) => {
                 let reason = error.to_string();
-                let problem = matches!(error, DriverError::Invalid(_));
+                let is_invalid = matches!(error, DriverError::Invalid(_));
+                if self.status.state != RegistrationState::WaitingForPlugin {
+                    self.set_timer(TimerKind::Driver, EXPECT_DRIVER_WITHIN, now);
+                }
+                let is_overdue = self.timer.is_none();
+                let problem = is_invalid || is_overdue;
                 self.wants_socket = false;
-                self.timer = None;
                 self.set_status(RegistrationState::WaitingForPlugin, &reason, problem);
             }
         }
@@ -511,8 +526,9 @@ mod tests {
         fn new(events: impl IntoIterator<Item = RegistrationEvent>) -> Self {
             let expect_kubelet_within = Duration::from_secs(30);
             let directory = "/var/lib/kubelet/plugins_registry".to_owned();
-            let registration = RegistrationMachine::new(expect_kubelet_within, directory);
-            let mut simulation = Self { registration, now: Instant::now() };
+            let now = Instant::now();
+            let registration = RegistrationMachine::new(expect_kubelet_within, directory, now);
+            let mut simulation = Self { registration, now };
             for event in events {
                 simulation.handle(event);
             }
@@ -719,6 +735,23 @@ mod tests {
         simulation.advance_to_timer();
         simulation.handle(RegistrationEvent::SocketCreated);
         assert_eq!(simulation.state(), (RegistrationState::WaitingForKubelet, Some(5)));
+    }
+
+    #[test]
+    fn each_wait_for_the_driver_becomes_a_problem_after_30_seconds() {
+        for events in [vec![], vec![driver_up(), driver_down()]] {
+            let mut simulation = Simulation::new(events);
+            simulation.now += Duration::from_secs(20);
+            simulation.handle(driver_down());
+            assert!(!simulation.registration.status().problem);
+            assert_eq!(simulation.advance_to_timer(), Duration::from_secs(10));
+            assert!(simulation.registration.status().problem);
+            assert_eq!(simulation.reason(), "connection refused");
+            simulation.handle(driver_not_ready());
+            assert!(simulation.registration.status().problem);
+            simulation.handle(driver_up());
+            assert!(!simulation.registration.status().problem);
+        }
     }
 
     #[test]

@@ -373,6 +373,11 @@ impl ReadinessHandle {
         self.0.borrow().parts.values().any(|part_state| *part_state == PartState::Unchecked)
     }
 
+    /// Returns whether the driver has any component, such as a background check.
+    pub(crate) fn has_parts(&self) -> bool {
+        !self.0.borrow().parts.is_empty()
+    }
+
     /// Returns whether the driver's startup is over, which means that all its components were ready
     /// after one of them was set or removed. Returns `false` for a driver that has never had a
     /// component, although that driver is ready.

@@ -210,8 +210,8 @@ impl Translation {
             self.set_if_absent("register-when", Some("serving".to_owned()));
             let node_name = env_variable("NODE_NAME").or(env_variable("KUBE_NODE_NAME"));
             self.set_if_absent("node-name", node_name);
-            // A short timeout is dropped, because the agent also applies it to NodeGetInfo, which
-            // takes longer in some clouds.
+            // A short timeout is dropped, because some drivers query their backend for
+            // GetPluginInfo.
             let timeout = self.flags.get("timeout").and_then(|value| go::parse_duration(value));
             if timeout.is_some_and(|timeout| timeout.as_secs() < 10) {
                 self.flags.remove("timeout");

@@ -11,11 +11,13 @@
 //! registration.
 //!
 //! Under the name of node-driver-registrar, the check imitates that sidecar, whose exit is all that
-//! shows a failed registration to a rolling update. GetPluginInfo is called only once,
-//! and an error, a timeout or an invalid name ends the check. The driver is then offered at once, and
-//! only the kubelet judges NodeGetInfo.
+//! shows a failed registration to a rolling update. The check waits until the driver listens, calls
+//! GetPluginInfo once, and ends. An error, a timeout or an invalid name stops the registrar. Other
+//! calls could overlap with the kubelet's NodeGetInfo, which creates objects in some drivers.
 
 use std::fmt;
+use std::future::pending;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -68,9 +70,6 @@ struct CheckProgress {
     /// Whether the registration with the kubelet has already been started while the driver is still
     /// being validated, for example because a call to the driver was slow.
     is_offered: bool,
-    /// The driver's name with its first GetPluginInfo response, which a check that imitates
-    /// node-driver-registrar keeps.
-    kept_info: Option<(PluginName, GetPluginInfoResponse)>,
 }
 
 impl CheckProgress {
@@ -91,15 +90,10 @@ impl CheckProgress {
                 return result;
             }
             tracing::warn!("{method} is slow; registering the driver without its result");
-            self.offer(name).await;
+            self.is_offered = true;
+            let _ = self.results.send(Ok(DriverDetails { name: name.clone(), node: None })).await;
         }
         call.await
-    }
-
-    /// Starts the registration with the kubelet, without the driver's node information.
-    async fn offer(&mut self, name: &PluginName) {
-        self.is_offered = true;
-        let _ = self.results.send(Ok(DriverDetails { name: name.clone(), node: None })).await;
     }
 }
 
@@ -160,19 +154,15 @@ impl DriverCheck {
     /// `results`. Checks again whenever the driver's CSI socket is replaced, the connection is
     /// lost, or the previous check has failed.
     ///
-    /// Returns only if node-driver-registrar would exit, and this check imitates that sidecar.
+    /// A check that imitates node-driver-registrar does nothing after its first success. Only such
+    /// a check returns, and only if that sidecar would exit.
     pub(super) async fn check_repeatedly(self, results: ResultSender) -> InvalidValue {
         let path = self.endpoint.path();
         let mut watch = PathWatch::new(path);
         let mut retry_delay = MIN_RETRY_DELAY;
         let mut logged_report = None;
-        let mut progress = CheckProgress {
-            results,
-            first_response: None,
-            is_starting: false,
-            is_offered: false,
-            kept_info: None,
-        };
+        let mut progress =
+            CheckProgress { results, first_response: None, is_starting: false, is_offered: false };
         loop {
             let socket_id = file_id(path);
             let check_and_wait = async {
@@ -190,10 +180,11 @@ impl DriverCheck {
                         Ok(details)
                     }
                     Err(CheckError::Retry(error)) => Err(error),
-                    Err(CheckError::Stop(error)) => return Err(error),
+                    Err(CheckError::Stop(error)) => return ControlFlow::Break(Err(error)),
                 };
                 let _ = progress.results.send(result.clone()).await;
                 match result {
+                    Ok(_) if self.imitates_upstream => return ControlFlow::Break(Ok(())),
                     Ok(_) => {
                         channel.closed().await;
                         // Some drivers close the connection after each call. This sleep limits the
@@ -207,14 +198,14 @@ impl DriverCheck {
                         retry_delay *= 2;
                     }
                 }
-                Ok(())
+                ControlFlow::Continue(())
             };
             tokio::select! {
-                result = check_and_wait => {
-                    if let Err(error) = result {
-                        return error;
-                    }
-                }
+                flow = check_and_wait => match flow {
+                    ControlFlow::Continue(()) => {}
+                    ControlFlow::Break(Ok(())) => return pending().await,
+                    ControlFlow::Break(Err(error)) => return error,
+                },
                 () = wait_until_replaced(&mut watch, path, socket_id) => retry_delay = MIN_RETRY_DELAY,
             }
         }
@@ -239,7 +230,7 @@ impl DriverCheck {
 
     /// Calls GetPluginInfo, GetPluginCapabilities, Probe and NodeGetInfo once. Returns the driver's
     /// name, node information, version and warnings, or the reason why the driver cannot be
-    /// registered.
+    /// registered. A check that imitates node-driver-registrar makes only the first call.
     async fn check_once(
         &self,
         channel: &Channel,
@@ -249,7 +240,7 @@ impl DriverCheck {
         progress.is_offered = false;
         let metrics = &self.prober.metrics;
         let client = Client::with_channel(channel.clone(), self.timeout).count_in(metrics);
-        let (name, info) = self.check_plugin_info(channel, progress).await?;
+        let (name, info) = self.check_plugin_info(channel).await?;
         metrics.set_plugin(&info);
         progress.first_response.get_or_insert_with(Instant::now);
         let mut warnings = match PluginInfo::new(name.clone(), &info.vendor_version) {
@@ -258,10 +249,14 @@ impl DriverCheck {
         };
         warnings.extend(self.path_warnings(&name));
 
-        // The kubelet calls neither GetPluginCapabilities nor Probe, but the sidecars call both.
-        self.check_capabilities(&client, &name, progress, &mut warnings).await?;
-        self.check_probe(&client, &name, progress, &mut warnings).await?;
-        let node = self.check_node_info(channel, &name, progress, &mut warnings).await?;
+        let node = if self.imitates_upstream {
+            None
+        } else {
+            // The kubelet calls neither GetPluginCapabilities nor Probe, but the sidecars call both.
+            self.check_capabilities(&client, &name, progress, &mut warnings).await?;
+            self.check_probe(&client, &name, progress, &mut warnings).await?;
+            self.check_node_info(channel, &name, progress, &mut warnings).await?
+        };
 
         let details = DriverDetails { name, node };
         Ok(DriverReport { details, version: info.vendor_version, warnings })
@@ -271,11 +266,7 @@ impl DriverCheck {
     async fn check_plugin_info(
         &self,
         channel: &Channel,
-        progress: &mut CheckProgress,
     ) -> Result<(PluginName, GetPluginInfoResponse), CheckError> {
-        if let Some(kept_info) = &progress.kept_info {
-            return Ok(kept_info.clone());
-        }
         let mut timeout = self.timeout;
         if self.imitates_upstream {
             timeout = timeout.saturating_add(UPSTREAM_CONNECT_TIMEOUT);
@@ -292,13 +283,11 @@ impl DriverCheck {
             }
             Err(error) => return Err(to_driver_error("GetPluginInfo", &error).into()),
         };
-        let name = info.name.parse::<PluginName>();
-        if self.imitates_upstream {
-            let name = name.map_err(CheckError::Stop)?;
-            progress.offer(&name).await;
-            return Ok(progress.kept_info.insert((name, info)).clone());
+        match info.name.parse::<PluginName>() {
+            Ok(name) => Ok((name, info)),
+            Err(error) if self.imitates_upstream => Err(CheckError::Stop(error)),
+            Err(error) => Err(DriverError::Invalid(error.to_string()).into()),
         }
-        Ok((name.map_err(|error| DriverError::Invalid(error.to_string()))?, info))
     }
 
     /// Calls GetPluginCapabilities. A failed call only adds a warning, unless the client cannot
@@ -364,9 +353,6 @@ impl DriverCheck {
     /// Calls NodeGetInfo, and returns the validated response. An invalid response is an error. But
     /// if the registration has already started because a call was slow, an invalid response only
     /// adds a warning and gives `None`.
-    ///
-    /// A check that imitates node-driver-registrar only warns, and always gives `None`. A changed
-    /// response then cannot start a new registration, which the kubelet might refuse.
     async fn check_node_info(
         &self,
         channel: &Channel,
@@ -379,10 +365,10 @@ impl DriverCheck {
         match progress.offer_if_slow(name, "NodeGetInfo", SLOW_CALL_THRESHOLD, call).await {
             Ok(node) => {
                 warnings.extend(topology_warnings(&node));
-                Ok(if self.imitates_upstream { None } else { Some(node) })
+                Ok(Some(node))
             }
             // The kubelet makes its own NodeGetInfo call, so the kubelet decides.
-            Err(DriverError::Invalid(reason)) if progress.is_offered || self.imitates_upstream => {
+            Err(DriverError::Invalid(reason)) if progress.is_offered => {
                 warnings.push(reason);
                 Ok(None)
             }

@@ -5,9 +5,7 @@
 //! published status. The kubelet's GetInfo succeeds only if the socket still exists after that
 //! update.
 
-use std::fs;
 use std::future::pending;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -30,6 +28,7 @@ use super::{
     AgentStatus, KubeletCall, RegistrationEvent, RegistrationMachine, RegistrationState,
     WantedSocket,
 };
+use crate::agent::deleted_mounts::is_deleted_directory;
 use crate::agent::options::DEFAULT_READINESS_WAIT;
 use crate::agent::prober::Prober;
 use crate::client::is_sent_by_csi_identity;
@@ -73,8 +72,9 @@ impl Registrar {
             options.kubelet_registration_path.clone().unwrap_or_else(|| driver_endpoint.clone());
         let watched_directory = host_registry_directory(&host_path)
             .unwrap_or_else(|| options.plugin_registration_path.display().to_string());
+        let now = tokio::time::Instant::now().into_std();
         let registration =
-            RegistrationMachine::new(options.expect_kubelet_within, watched_directory);
+            RegistrationMachine::new(options.expect_kubelet_within, watched_directory, now);
         monitor_status.send_replace(Some(registration.status().clone()));
         Self {
             driver_check: DriverCheck {
@@ -99,8 +99,8 @@ impl Registrar {
         self.driver_check.readiness_wait = self.options.readiness_wait(timeout);
     }
 
-    /// Makes the registrar stop with an error wherever node-driver-registrar exits because the
-    /// registration has failed.
+    /// Makes the registrar call only GetPluginInfo, and stop with an error wherever
+    /// node-driver-registrar exits because the registration has failed.
     pub(crate) fn imitate_upstream(&mut self) {
         self.driver_check.imitates_upstream = true;
         self.options.exit_on_refusal = true;
@@ -275,12 +275,6 @@ impl RegistrationSocket {
             draining_servers.spawn(self.server);
         }
     }
-}
-
-/// Returns whether `directory` is a mount of a directory that was deleted. The path of a mount
-/// still leads to the deleted directory, which then has a link count of zero.
-fn is_deleted_directory(directory: &Path) -> bool {
-    fs::metadata(directory).is_ok_and(|metadata| metadata.nlink() == 0)
 }
 
 /// Binds the driver's registration socket in `directory`.
