@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, replace
@@ -16,17 +17,18 @@ from harness.node_sidecars import LIVENESSPROBE, REGISTRAR
 from harness.processes import Process, accepts
 from local.protos import service
 from node_sidecars import network
-from node_sidecars.driver import SERVICES, DriverProcess
+from node_sidecars.driver import SERVICES, DriverProcess, called_methods
 from node_sidecars.flags import Flags
 from node_sidecars.history import Action, Driver, Step, World
 from node_sidecars.kubelet import Kubelet
 from node_sidecars.network import Network
-from node_sidecars.view import RUNNING, STOPPED, View
+from node_sidecars.view import RUNNING, STOPPED, View, Wait
 
 # The seconds for which a busy driver gets no CPU, which is half of the shortest --probe-timeout
 BUSY_SECONDS = 1.5
 # The seconds between SIGTERM and SIGKILL
 GRACE_PERIOD = 10
+KUBELET = "kubelet"
 
 
 @dataclass(frozen=True)
@@ -57,13 +59,19 @@ class Pod:
         self.setup, self.binaries, self.logs, self.log = setup, binaries, logs, log
         # The paths of sockets have to be short.
         self.directory = Path(tempfile.mkdtemp(prefix=""))
-        self.socket, self.registry = self.directory / "csi.sock", self.directory / "reg"
+        self.registry = self.directory / "reg"
+        # The driver's socket for each client. The kubelet's socket is first, so that it listens before a registration.
+        self.sockets = {client: self.directory / f"{client}.sock" for client in (KUBELET, *setup.flags)}
         self.world = World()
         self.driver: DriverProcess | None = None
         self.kubelet: Kubelet | None = None
         self.sidecars: dict[str, Process] = {}
         # The sidecars that have ended because of a signal from the kubelet
         self.stopped: set[str] = set()
+        # When the registrar or the driver was last started
+        self.wait_started_at = time.monotonic()
+        # Where the lines of the current registrar begin in the registrar's log
+        self.registrar_log_offset = 0
 
     def close(self) -> None:
         self.stop_kubelet()
@@ -106,6 +114,14 @@ class Pod:
             registrar = replace(registrar, registered=name, was_interrupted=self.kubelet.deregistrations > 0)
         return {REGISTRAR: registrar, LIVENESSPROBE: livenessprobe}
 
+    def called_methods(self, name: str) -> set[str]:
+        return called_methods(self.sockets[name])
+
+    def registrar_wait(self) -> Wait:
+        lines = (self.logs / f"{REGISTRAR}.log").read_bytes()[self.registrar_log_offset :].splitlines()
+        has_warned = any(b"WARN" in line and b"waiting for driver" in line for line in lines)
+        return Wait(time.monotonic() - self.wait_started_at, has_warned)
+
     def view(self, name: str, ports: Mapping[str, int]) -> View:
         process, flags = self.sidecars[name], self.setup.flags[name]
         addresses = network.listening_addresses(process.pid, ports)
@@ -117,6 +133,9 @@ class Pod:
         with self.busy_driver() if name == LIVENESSPROBE else nullcontext():
             healthz = get(flags.health_port, "/healthz")
         metrics = get(flags.metrics_port, "/metrics")
+        if name == REGISTRAR:
+            # Only our registrar has metrics. A scrape of all ports must not make it call the driver.
+            get(flags.health_port, "/metrics")
         if process.poll() is None:
             return View(RUNNING, tuple(addresses), healthz, metrics)
         return View(STOPPED if name in self.stopped else f"exited with {process.returncode}")
@@ -141,10 +160,12 @@ class Pod:
     def start_sidecars(self, *names: str) -> None:
         for name in names:
             flags = self.setup.flags[name]
-            command = [self.binaries / name, f"--csi-address={flags.scheme}{self.socket}", *flags.arguments]
-            if name == REGISTRAR:
-                command += [f"--kubelet-registration-path={self.socket}", f"--plugin-registration-path={self.registry}"]
+            command = [self.binaries / name, f"--csi-address={flags.scheme}{self.sockets[name]}", *flags.arguments]
             with (self.logs / f"{name}.log").open("a") as log:
+                if name == REGISTRAR:
+                    command.append(f"--kubelet-registration-path={self.sockets[KUBELET]}")
+                    command.append(f"--plugin-registration-path={self.registry}")
+                    self.wait_started_at, self.registrar_log_offset = time.monotonic(), log.tell()
                 self.sidecars[name] = subprocess.Popen(command, stdout=log, stderr=log, env={})
             self.stopped.discard(name)
             self.log(f"{name} starts")
@@ -174,10 +195,13 @@ class Pod:
         if self.world.is_driver_dead:
             self.kill_driver()
         if self.world.driver == Driver.ABSENT:
-            self.socket.unlink(missing_ok=True)
+            for socket in self.sockets.values():
+                socket.unlink(missing_ok=True)
         file = self.write_behaviours()
         if not self.world.is_driver_dead:
-            self.driver = self.driver or DriverProcess(self.setup.fork_server, self.socket, file)
+            if not self.driver:
+                self.driver = DriverProcess(self.setup.fork_server, self.sockets.values(), file)
+                self.wait_started_at = time.monotonic()
             self.driver.set_paused(self.world.driver == Driver.PAUSED)
 
     def write_behaviours(self) -> Path:

@@ -1,19 +1,24 @@
 """The differences that are intended. Each rule names its row in docs/explanation/upstream.md.
 
-A rule describes the situation and both sides, so that it excuses no second difference at the same time.
+A rule describes the situation and both sides, so that it excuses no second difference at the same time. A rule that
+excuses a wait has an upper bound.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from harness.node_sidecars import LIVENESSPROBE, REGISTRAR
 from node_sidecars.flags import Flags
 from node_sidecars.history import NAME, Action, Behaviour, Step, World
-from node_sidecars.view import RUNNING, View
+from node_sidecars.view import RUNNING, View, Wait
 
 EXITED = View("exited with 1")
 # An upstream sidecar listens only after the driver has returned its name.
 SILENT = View(RUNNING)
+# Our registrar warns after it has waited this many seconds for the driver.
+WARNING_SECONDS = 30
+# How many seconds a busy machine may add to a wait
+TOLERANCE = 5
 
 
 @dataclass(frozen=True)
@@ -25,11 +30,13 @@ class Difference:
     ours: View
     # For how long the driver has listened without responding to GetPluginInfo
     stuck_seconds: float = 0
-    # Whether the upstream registrar had a socket, but no registration, before this step
-    was_undecided: bool = False
+    wait: Wait = field(default_factory=Wait)
 
     def __str__(self) -> str:
-        return f"{self.sidecar}: upstream: {self.upstream}; ours: {self.ours}"
+        text = f"{self.sidecar}: upstream: {self.upstream}; ours: {self.ours}"
+        if self.is_ours_waiting:
+            text += f", has waited {self.wait.seconds:.0f} s {'with' if self.wait.has_warned else 'without'} a warning"
+        return text
 
     @property
     def world(self) -> World:
@@ -44,6 +51,26 @@ class Difference:
         """Whether the registrars may also differ in later steps, unless the upstream registrar restarts."""
         return self.sidecar == REGISTRAR and not registrar_listens_early(self)
 
+    @property
+    def name_timeout(self) -> float:
+        """The seconds after which our registrar exits if GetPluginInfo gets no response."""
+        return max(self.flags.timeout, 10) + 30
+
+    @property
+    def wait_limit(self) -> float:
+        """The seconds by which our registrar has to warn about a dead driver, or exit because of a stuck driver."""
+        return (WARNING_SECONDS if self.world.is_driver_dead else self.name_timeout) + TOLERANCE
+
+    @property
+    def is_ours_waiting(self) -> bool:
+        return self.sidecar == REGISTRAR and self.is_waiting(self.ours)
+
+    @property
+    def waits_within_limit(self) -> bool:
+        """Whether our registrar waits for the driver, and is not late with its warning or its exit."""
+        has_reported_outage = self.world.is_driver_dead and self.wait.has_warned
+        return self.is_ours_waiting and (has_reported_outage or self.wait.seconds < self.wait_limit)
+
     def is_waiting(self, view: View) -> bool:
         """Whether a registrar runs without a registration socket, and reports that."""
         return view.state == RUNNING and not view.has_socket and self.returns(view, "404")
@@ -52,6 +79,8 @@ class Difference:
         """Whether a registrar has offered the driver to the kubelet, with the result that the world calls for."""
         world = self.world
         is_serving = view.state == RUNNING and view.has_socket and self.returns(view, "200")
+        if world.is_kubelet_running and world.is_driver_dead:
+            return view == EXITED
         if not world.is_kubelet_running or not world.responds_to("NodeGetInfo"):
             return is_serving
         if world.refusal is not None or world.behaviours["NodeGetInfo"].is_bad:
@@ -79,7 +108,7 @@ class Rule:
 def registrar_listens_early(case: Difference) -> bool:
     # The socket of a killed registrar keeps the driver registered on both sides.
     is_silent = case.upstream == replace(SILENT, registered=case.ours.registered)
-    return not case.world.responds_to("GetPluginInfo") and is_silent and case.is_waiting(case.ours)
+    return not case.world.responds_to("GetPluginInfo") and is_silent and case.waits_within_limit
 
 
 def livenessprobe_listens_early(case: Difference) -> bool:
@@ -99,13 +128,13 @@ def reports_dead_driver_at_once(case: Difference) -> bool:
 
 def outwaits_outage(case: Difference) -> bool:
     has_exited = case.upstream == replace(EXITED, registered=case.ours.registered)
-    return case.world.is_driver_dead and has_exited and case.is_waiting(case.ours)
+    return case.world.is_driver_dead and has_exited and case.waits_within_limit
 
 
 def waits_longer_for_stuck_driver(case: Difference) -> bool:
     registered = case.ours.registered
     if case.upstream == replace(EXITED, registered=registered):
-        return case.stuck_seconds > 0 and case.is_waiting(case.ours)
+        return case.stuck_seconds > 0 and case.waits_within_limit
     # When our registrar exits, the upstream registrar may be waiting again after its own exit.
     is_waiting_again = case.upstream == replace(SILENT, registered=registered)
     return case.stuck_seconds > 35 and is_waiting_again and case.ours == replace(EXITED, registered=registered)
@@ -113,7 +142,8 @@ def waits_longer_for_stuck_driver(case: Difference) -> bool:
 
 def accepts_slow_name(case: Difference) -> bool:
     has_exited = replace(case.upstream, registered=None) == EXITED
-    return case.plugin_info.delay > case.flags.timeout and has_exited and case.has_offered(case.ours)
+    is_slow = case.flags.timeout < case.plugin_info.delay < case.name_timeout
+    return is_slow and has_exited and case.has_offered(case.ours)
 
 
 def rejects_invalid_name_early(case: Difference) -> bool:
@@ -126,28 +156,14 @@ def recreates_socket(case: Difference) -> bool:
     return case.step.action == Action.DELETE_SOCKET and is_broken and case.has_offered(case.ours)
 
 
-def withdraws_dead_driver(case: Difference) -> bool:
-    is_unregistered = not case.upstream.registered and not case.ours.registered
-    return case.world.is_driver_dead and is_unregistered and case.upstream.has_socket and case.is_waiting(case.ours)
-
-
-def offers_restarted_driver(case: Difference) -> bool:
-    """The driver has died during the kubelet's call. The restarted upstream registrar cannot get the name again."""
-    lacks_name = (case.plugin_info.is_bad or case.plugin_info.hangs) and case.upstream in (EXITED, SILENT)
-    is_interrupted = case.was_undecided and case.step.action == Action.RESTART_DRIVER
-    return is_interrupted and lacks_name and case.has_offered(case.ours)
-
-
 RULES = [
     Rule("The driver has not responded yet", REGISTRAR, registrar_listens_early),
     Rule("The driver has not responded yet", LIVENESSPROBE, livenessprobe_listens_early),
-    Rule("The driver does not listen when the registrar or a restarted kubelet needs it", REGISTRAR, outwaits_outage),
+    Rule("The driver does not listen when the registrar starts", REGISTRAR, outwaits_outage),
     Rule("The driver listens, but GetPluginInfo gets no response", REGISTRAR, waits_longer_for_stuck_driver),
     Rule("GetPluginInfo takes longer than `--timeout`", REGISTRAR, accepts_slow_name),
     Rule("The driver's name is invalid", REGISTRAR, rejects_invalid_name_early),
     Rule("The registration socket is deleted", REGISTRAR, recreates_socket),
-    Rule("The driver stops before the kubelet has registered it", REGISTRAR, withdraws_dead_driver),
-    Rule("The driver stops before the kubelet has registered it", REGISTRAR, offers_restarted_driver),
     Rule("GetPluginInfo fails, hangs or returns an empty name", LIVENESSPROBE, livenessprobe_needs_no_name),
     Rule("The driver has stopped", LIVENESSPROBE, reports_dead_driver_at_once),
 ]

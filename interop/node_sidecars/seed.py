@@ -2,6 +2,9 @@
 
 The sides are compared once they have settled. A difference that no rule explains counts only if it is seen several
 times, so a loaded machine makes a seed slower but does not fail it. A seed ends at its first such difference.
+
+With an even seed, our registrar's first wait for a dead driver, and its first wait for a stuck driver, last until their
+limits. At the end, each of our sidecars must have called only methods that the upstream sidecar has called too.
 """
 
 import time
@@ -21,7 +24,7 @@ from node_sidecars.history import RECOVERY, Action, Step, World, first_step, nex
 from node_sidecars.network import Network
 from node_sidecars.pod import Pod, Setup
 from node_sidecars.rules import Difference, explain
-from node_sidecars.view import RUNNING, STOPPED, View
+from node_sidecars.view import RUNNING, STOPPED
 
 STEPS = 6
 # The sides have settled after this many seconds without activity. The upstream sidecars reconnect within 1.2 s.
@@ -58,8 +61,10 @@ class Comparison:
         self.started_at = self.active_at = time.monotonic()
         # Since when the driver has listened without responding to GetPluginInfo
         self.stuck_since: float | None = None
-        # The latest view of the upstream registrar
-        self.upstream_registrar = View(STOPPED)
+        # The limits that a wait of our registrar has already reached
+        self.tested_limits: set[float] = set()
+        # Whether our registrar was waiting for the driver in the previous step
+        self.was_waiting = False
 
     def run(self) -> ComparisonResult:
         for name, flags in self.setup.flags.items():
@@ -79,7 +84,15 @@ class Comparison:
                     return self.result
                 step = next_step(self.random, step.world)
             self.take(Step("all failures end", World()))
+            self.compare_methods()
         return self.result
+
+    def compare_methods(self) -> None:
+        """Reports the methods that only our sidecars have called. Call it after a step in which everything works."""
+        for name in self.setup.flags:
+            upstream, ours = self.on_both_sides(partial(Pod.called_methods, name=name))
+            if not ours or not ours <= upstream:
+                self.result.problems.append(f"{name}: upstream calls {sorted(upstream)}; ours calls {sorted(ours)}")
 
     def start_side(self, name: str, stack: ExitStack) -> Side:
         side = Side(partial(Pod, self.setup, self.binaries / name, self.logs / name, partial(self.note_activity, name)))
@@ -95,6 +108,19 @@ class Comparison:
         self.active_at = time.monotonic()
         is_stuck = not step.world.is_driver_dead and not step.world.responds_to("GetPluginInfo")
         self.stuck_since = (self.stuck_since or time.monotonic()) if is_stuck else None
+        differences = self.judge(step)
+        waiting = next((difference for difference in differences if difference.is_ours_waiting), None)
+        tests_limits = self.result.seed % 2 == 0 and not self.result.problems
+        if tests_limits and waiting and waiting.wait_limit not in self.tested_limits:
+            self.tested_limits.add(waiting.wait_limit)
+            self.note(f"nothing changes until our registrar has waited {waiting.wait_limit} s")
+            time.sleep(max(0, waiting.wait_limit - waiting.wait.seconds))
+            differences = self.judge(step)
+        self.was_waiting = waiting is not None
+        return step.action == Action.DELETE_SOCKET or any(difference.has_diverged for difference in differences)
+
+    def judge(self, step: Step) -> list[Difference]:
+        """Records each lasting difference as intended or as a problem, and returns the differences."""
         differences = self.lasting_differences(step)
         for difference in differences:
             if rule := explain(difference):
@@ -102,14 +128,13 @@ class Comparison:
                 self.note(f"  intended ({rule.row}): {difference}")
             else:
                 self.result.problems.append(str(difference))
-        return step.action == Action.DELETE_SOCKET or any(difference.has_diverged for difference in differences)
+        return differences
 
     def lasting_differences(self, step: Step) -> list[Difference]:
         """Compares the sides until a verdict is certain. After an unexplained difference, they have to agree twice."""
         sightings, missing_agreements = 0, 1
-        was_undecided = self.upstream_registrar.has_socket and not self.upstream_registrar.registered
         while True:
-            differences = self.compare(step, was_undecided=was_undecided)
+            differences = self.compare(step)
             unexplained = [difference for difference in differences if not explain(difference)]
             if unexplained:
                 sightings, missing_agreements = sightings + 1, 2
@@ -125,7 +150,7 @@ class Comparison:
                 if difference.upstream.state not in (RUNNING, STOPPED):
                     self.upstream.submit(partial(Pod.restart, name=difference.sidecar)).result()
 
-    def compare(self, step: Step, *, was_undecided: bool) -> list[Difference]:
+    def compare(self, step: Step) -> list[Difference]:
         """Waits until both sides have settled, and returns how they differ."""
         delays = sum(behaviour.delay for behaviour in step.world.behaviours.values())
         deadline = time.monotonic() + MAX_SETTLING_SECONDS
@@ -134,15 +159,18 @@ class Comparison:
             time.sleep(max(0, min(active_at + QUIET_SECONDS + delays, deadline) - time.monotonic()))
             is_late = time.monotonic() >= deadline
             if is_late or self.active_at == active_at:
+                wait = self.ours.submit(Pod.registrar_wait).result()
                 upstream, ours = self.on_both_sides(Pod.observe)
                 if is_late or self.active_at == active_at:
                     break
         if step.action == Action.RECOVER:
             upstream[REGISTRAR] = replace(upstream[REGISTRAR], was_interrupted=False)
-        self.upstream_registrar = upstream[REGISTRAR]
+            if self.was_waiting:
+                # A registration could then only come from the socket of a killed registrar, which both sides replace.
+                ours[REGISTRAR] = replace(ours[REGISTRAR], was_interrupted=False)
         stuck_seconds = time.monotonic() - self.stuck_since if self.stuck_since else 0
         return [
-            Difference(name, flags, step, upstream[name], ours[name], stuck_seconds, was_undecided)
+            Difference(name, flags, step, upstream[name], ours[name], stuck_seconds, wait)
             for name, flags in self.setup.flags.items()
             if upstream[name] != ours[name]
         ]

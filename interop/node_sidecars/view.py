@@ -1,4 +1,4 @@
-"""What Kubernetes can see of one sidecar."""
+"""What Kubernetes and an operator can see of one sidecar."""
 
 from dataclasses import dataclass
 
@@ -30,3 +30,13 @@ class View:
         parts += [f"registered as {self.registered}"] if self.registered else []
         parts += ["after an interruption"] if self.was_interrupted else []
         return ", ".join(parts)
+
+
+@dataclass(frozen=True)
+class Wait:
+    """How our registrar has waited for the driver's name, if it still lacks the name."""
+
+    # The time since the start of the registrar or of the driver, whichever was later
+    seconds: float = 0
+    # Whether the registrar has logged a warning about the wait
+    has_warned: bool = False
