@@ -133,7 +133,11 @@ spec:
         - alert: CSIDriverDown
           expr: >-
             up{job=~".+"} == 0
-            and on (job, instance) (up{csi_driver!=""} or last_over_time(csi_plugin_answering{job=~".+"}[1d]))
+            and on (job, instance) (
+              up{csi_driver!=""}
+              or last_over_time(csi_plugin_answering{job=~".+"}[1d])
+              or last_over_time(csi_registration_state{job=~".+"}[1d])
+            )
           for: 5m
           labels:
             severity: critical
@@ -144,7 +148,7 @@ spec:
               is unreachable. No other alert about this driver can fire.
 
         - alert: CSIDriverAbsent
-          expr: absent(csi_plugin_answering{job=~".+"})
+          expr: absent(csi_plugin_answering{job=~".+"}) and absent(csi_registration_state{job=~".+"})
           for: 10m
           labels:
             severity: critical

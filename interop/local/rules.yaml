@@ -197,6 +197,23 @@ tests:
                 The driver of pods on never is not running, or its port is unreachable.
                 No other alert about this driver can fire.
 
+  - name: a registrar that never calls Probe
+    interval: 1m
+    input_series:
+      - {series: 'up{job="disk", instance="a"}', values: 1x20 0x20}
+      - {series: 'csi_registration_state{job="disk", instance="a", state="registered"}', values: 1x20 stale}
+    alert_rule_test:
+      - {alertname: CSIDriverAbsent, eval_time: 20m}
+      - alertname: CSIDriverDown
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: disk, instance: a}
+            exp_annotations:
+              summary: Prometheus cannot scrape a CSI driver.
+              description: >-
+                The driver of disk on a is not running, or its port is unreachable.
+                No other alert about this driver can fire.
+
   - name: no target at all
     interval: 1m
     input_series:
