@@ -205,9 +205,6 @@ impl Translation {
         }
 
         if job == Job::Registrar {
-            // The agent registers without waiting for readiness, because node-driver-registrar does
-            // not call Probe, and pods cannot terminate until the driver is registered.
-            self.set_if_absent("register-when", Some("serving".to_owned()));
             let node_name = env_variable("NODE_NAME").or(env_variable("KUBE_NODE_NAME"));
             self.set_if_absent("node-name", node_name);
             // A short timeout is dropped, because some drivers query their backend for
