@@ -3,10 +3,13 @@
 //!
 //! With `--gate-on-readiness`, a driver that is not ready gets no new work.
 
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::symlink;
 use std::time::Duration;
 
 use csi_controllers::{Controller, status};
-use csi_identity::{ControllerCapability, Metrics, Monitor, Readiness};
+use csi_identity::{Agent, AgentOptions, ControllerCapability, Metrics, Monitor, Readiness};
 use serde_json::json;
 use tonic::Status;
 
@@ -275,4 +278,29 @@ async fn controllers_paused_by_an_unready_driver_emit_a_recovery_event_even_if_t
     cluster.driver.readiness.set("array", Readiness::Ready);
     cluster.run_controllers();
     cluster.wait_for_event("ControllerHealth", "no longer").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_socket_directory_stops_the_agent_only_after_the_controllers_are_disconnected() {
+    let mut cluster = TestCluster::start().await;
+    let directory = crate::temp_dir();
+    symlink(cluster.plugin_options.endpoint.path(), directory.path().join("csi.sock")).unwrap();
+    // Like a mount, this path still leads to the directory after the directory is deleted.
+    let mount = File::open(&directory).unwrap();
+    let socket = format!("/proc/self/fd/{}/csi.sock", mount.as_raw_fd());
+    cluster.plugin_options.endpoint = socket.parse().unwrap();
+    let agent = Agent::bind(socket.parse().unwrap(), AgentOptions::default()).await.unwrap();
+    cluster.run_with_monitor(agent.monitor());
+    let task = tokio::spawn(agent.run_until(std::future::pending()));
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+
+    directory.close().unwrap();
+    cluster.create_pvc("data", &[]);
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+    assert!(cluster.is_bound("data"));
+    assert!(!task.is_finished());
+
+    drop(cluster.stop_driver);
+    eventually("the agent stops", || task.is_finished()).await;
+    assert!(matches!(task.await.unwrap(), Err(csi_identity::Error::RegistryRemoved(_))));
 }

@@ -22,6 +22,7 @@ pub(crate) mod registration;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use grpc_socket::Endpoint;
@@ -226,9 +227,12 @@ impl Agent {
             }
         };
         // A registrar that needed only the driver's name keeps running, because its exit would
-        // deregister the driver.
-        let needs_driver = || prober.is_in_use() || prober.metrics.driver_name().is_none();
-        let deletion = wait_for_deleted_directory(self.driver_endpoint.path(), needs_driver);
+        // deregister the driver. Controllers keep working over their open connection.
+        let needs_socket = || {
+            let needs_driver = prober.is_in_use() || prober.metrics.driver_name().is_none();
+            needs_driver && !prober.are_controllers_connected.load(Ordering::Relaxed)
+        };
+        let deletion = wait_for_deleted_directory(self.driver_endpoint.path(), needs_socket);
         let result = tokio::select! {
             result = registration => result,
             // The driver's own process is left to its `/livez`, which fails without the socket.

@@ -296,3 +296,17 @@ async fn a_registrar_that_imitates_upstream_outlives_the_socket_directory_unless
     let result = timeout(TEST_TIMEOUT, task).await.unwrap().unwrap();
     assert!(matches!(result, Err(Error::RegistryRemoved(_))));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_registrar_that_imitates_upstream_updates_the_readiness_as_soon_as_a_late_driver_starts()
+{
+    let node = TestNode::new();
+    let agent = Agent::bind(node.driver_socket(), node.agent_options()).await.unwrap();
+    let monitor = agent.monitor();
+    let readiness = monitor.readiness();
+    tokio::spawn(agent.imitate_node_driver_registrar().run_until(std::future::pending()));
+    tokio::spawn(async move { monitor.keep_probing(TEST_TIMEOUT * 100).await });
+    wait_until(async || readiness.borrow().is_some()).await;
+    let _plugin = node.serve_plugin_with_node_id("node-1");
+    wait_until(async || *readiness.borrow() == Some(csi_identity::Readiness::Ready)).await;
+}

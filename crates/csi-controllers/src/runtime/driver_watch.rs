@@ -64,7 +64,7 @@ impl DriverWatch {
     pub(crate) fn start<'a>(
         driver_client: &'a DriverClient,
         config: &'a ResolvedConfig,
-        monitor: &Monitor,
+        monitor: &'a Monitor,
     ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
         let (driver_sender, driver) = watch::channel(None);
         let (recovery_sender, recoveries) = watch::channel(());
@@ -88,6 +88,7 @@ impl DriverWatch {
                 _ = task_watch.gate_on_readiness.wait_for(|is_on| !is_on) => {}
             }
             loop {
+                monitor.set_controllers_connected(false);
                 let mut description =
                     pin!(describe_driver_with_retries(driver_client, config, &error_sender));
                 let driver = match timeout(RESTART_GRACE_PERIOD, &mut description).await {
@@ -100,6 +101,7 @@ impl DriverWatch {
                         description.await
                     }
                 };
+                monitor.set_controllers_connected(true);
                 recovery_sender.send_replace(());
                 driver_sender.send_replace(Some(Arc::new(driver)));
                 tokio::select! {

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use grpc_socket::Endpoint;
@@ -99,6 +100,13 @@ impl Monitor {
     #[doc(hidden)]
     pub fn set_controller_problem(&self, reason: Option<String>) {
         self.prober.controller_problem.send_replace(reason);
+    }
+
+    /// Reports whether the Kubernetes controllers in this process have an open connection to the
+    /// driver. While they do, the agent does not stop because of a deleted socket directory.
+    #[doc(hidden)]
+    pub fn set_controllers_connected(&self, are_connected: bool) {
+        self.prober.are_controllers_connected.store(are_connected, Ordering::Relaxed);
     }
 
     pub(crate) fn with_prober(prober: Prober) -> Self {

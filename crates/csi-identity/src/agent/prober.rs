@@ -77,6 +77,8 @@ pub(crate) struct Prober {
     target: SetOnce<ProbeTarget>,
     /// Whether [`probe_only_on_demand`](Self::probe_only_on_demand) was called.
     is_on_demand: AtomicBool,
+    /// Whether the Kubernetes controllers in this process have an open connection to the driver.
+    pub(crate) are_controllers_connected: AtomicBool,
     /// The Probe call that was started last, which may still be in flight.
     latest_call: Mutex<Option<ProbeCall>>,
     /// The longer timeout for Probe calls that `allow_slow_probes` has set, or zero if that method
@@ -248,7 +250,14 @@ impl Prober {
     /// Starts a Probe call in the background if there is no result yet, or if the latest result is
     /// older than [`MAX_PROBE_AGE`]. This keeps the metrics current when nothing else calls Probe.
     pub(crate) fn refresh(self: &Arc<Self>) {
-        if self.is_in_use() && self.time_until_due(MAX_PROBE_AGE).is_none() {
+        if self.time_until_due(MAX_PROBE_AGE).is_none() {
+            self.probe_if_in_use();
+        }
+    }
+
+    /// Starts a Probe call in the background, if this process reports the driver's readiness.
+    pub(crate) fn probe_if_in_use(self: &Arc<Self>) {
+        if self.is_in_use() {
             self.join_or_start_probe(&Handle::current());
         }
     }

@@ -250,6 +250,8 @@ impl DriverCheck {
         warnings.extend(self.path_warnings(&name));
 
         let node = if self.imitates_upstream {
+            // The published readiness may be from before the driver's start.
+            self.prober.probe_if_in_use();
             None
         } else {
             // The kubelet calls neither GetPluginCapabilities nor Probe, but the sidecars call both.
