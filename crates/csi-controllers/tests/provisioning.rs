@@ -389,7 +389,7 @@ async fn provisioning_metrics_have_the_same_names_as_in_external_provisioner() {
     let agent = cluster.run_with_agent().await;
 
     cluster.create_pvc("good", &[]);
-    cluster.create_pvc("bad", &[("selector", json!({}))]);
+    cluster.create_pvc("bad", &[("volumeAttributesClassName", json!("missing"))]);
     eventually("the valid PVC is bound", || cluster.is_bound("good")).await;
     eventually("the event is emitted", || cluster.event_messages("ProvisioningFailed").len() == 1)
         .await;
@@ -535,4 +535,21 @@ async fn delete_volume_is_not_called_for_an_unusable_volume_without_an_id() {
     let events = cluster.event_messages("ProvisioningFailed");
     assert_eq!(events, ["the volume has 1 bytes instead of 1073741824"]);
     assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
+}
+
+/// Velero's data mover gives a PVC a selector, and provides the PV later.
+#[tokio::test(start_paused = true)]
+async fn a_pvc_with_a_selector_gets_a_warning_but_does_not_count_as_waiting() {
+    for node in [Some("node-1"), None] {
+        let cluster = TestCluster::start().await;
+        cluster.api.patch("storageclasses", "disk", &json!({"volumeBindingMode": "Immediate"}));
+        let selector = json!({"matchLabels": {"restore": "1"}});
+        let more_than_is_free = json!({"requests": {"storage": "1Ti"}});
+        cluster.create_pvc("data", &[("selector", selector), ("resources", more_than_is_free)]);
+        cluster.select_node("data", node);
+        let agent = cluster.run_with_agent().await;
+        cluster.wait_for_event("ProvisioningFailed", "a PVC with a selector").await;
+        assert!(!agent.get("/metrics").await.contains("csi_controller_waiting{"));
+        assert_eq!(cluster.driver.call_count("CreateVolume"), 0);
+    }
 }

@@ -120,3 +120,27 @@ async fn a_cloned_pvc_that_names_a_former_provisioner_can_be_deleted() {
         eventually("the PVC is gone", || cluster.pvc("source").is_null()).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn each_further_clone_or_restore_reads_the_source_once_and_notices_a_lost_finalizer() {
+    for (plural, manages_all_nodes) in SETUPS {
+        let cluster = start_with_sources(manages_all_nodes).await;
+        cluster.driver.block_calls();
+        for name in ["a", "b", "c"] {
+            create_copy(&cluster, name, plural);
+        }
+        cluster.run_controllers();
+        eventually("three calls", || cluster.driver.call_count("CreateVolume") == 3).await;
+        let mut reads = cluster.api.single_object_requests();
+        let path = format!("{plural}/source");
+        reads.retain(|request| request.starts_with("GET") && request.ends_with(&path));
+        // Adding the finalizer takes one more read.
+        assert_eq!(reads.len(), 4);
+
+        let finalizers = source_finalizers(&cluster, plural);
+        cluster.api.patch(plural, "source", &json!({"metadata": {"finalizers": []}}));
+        create_copy(&cluster, "d", plural);
+        eventually("the fourth call", || cluster.driver.call_count("CreateVolume") == 4).await;
+        assert_eq!(source_finalizers(&cluster, plural), finalizers);
+    }
+}

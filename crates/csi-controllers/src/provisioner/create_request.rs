@@ -179,16 +179,12 @@ impl ProvisioningRequest {
 
     /// Builds the CreateVolume request for the driver, without the secrets.
     ///
-    /// Fails if the PVC or its StorageClass has an invalid or unsupported setting, such as a
-    /// selector.
+    /// Fails if the PVC or its StorageClass has an invalid or unsupported setting.
     pub(super) fn to_create_volume_request(
         &self,
         driver: &DriverInfo,
         config: &ResolvedConfig,
     ) -> Result<CreateVolumeRequest, String> {
-        if self.spec.selector.is_some() {
-            return Err("a PVC with a selector cannot be provisioned".to_owned());
-        }
         let fs_type = self.fs_type(config)?;
         let mut parameters = parameters_for_driver(self.class.parameters.iter().flatten());
         if config.extra_create_metadata {
@@ -586,11 +582,6 @@ mod tests {
         let allowed = |node| json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": key, "values": [node]}]}]});
         assert!(csi_request_for(json!({}), allowed(local_node)).is_ok());
         for (spec, class, expected) in [
-            (
-                json!({"selector": {"matchLabels": {"a": "b"}}}),
-                json!({}),
-                "a PVC with a selector cannot be provisioned",
-            ),
             (json!({"resources": {"requests": {"storage": "x"}}}), json!({}), "invalid size \"x\""),
             (
                 json!({}),

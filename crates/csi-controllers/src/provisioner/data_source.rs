@@ -110,13 +110,14 @@ pub(super) struct RequestedVolume<'a> {
 
 impl ResolvedSource {
     /// Reads the PVC to clone or the VolumeSnapshot to restore, and checks that its data can be
-    /// copied into the new volume `target`.
+    /// copied into the new volume `target`. Also returns whether the source has the provisioner's
+    /// finalizer.
     pub(super) async fn resolve(
         client: &Client,
         kind: SourceKind,
         name: &str,
         target: RequestedVolume<'_>,
-    ) -> Result<Self, ReconcileError> {
+    ) -> Result<(Self, bool), ReconcileError> {
         let key = ObjectKey { namespace: target.namespace.to_owned(), name: name.to_owned() };
         match kind {
             SourceKind::Snapshot => Self::resolve_snapshot(client, key, target).await,
@@ -146,7 +147,7 @@ impl ResolvedSource {
         client: &Client,
         key: ObjectKey,
         target: RequestedVolume<'_>,
-    ) -> Result<Self, ReconcileError> {
+    ) -> Result<(Self, bool), ReconcileError> {
         let name = &key.name;
         let snapshot_api = Api::<VolumeSnapshot>::namespaced(client.clone(), &key.namespace);
         let Some(snapshot) = snapshot_api.get_opt(name).await? else {
@@ -158,7 +159,9 @@ impl ResolvedSource {
             .map(|content| target.driver.owner_of_snapshot_content(&content.spec.driver, content));
         let is_managed_here = owner != Some(ObjectOwner::OtherNode);
         let handle = check_restore_source(&snapshot, content.as_ref(), target)?;
-        Ok(Self { kind: SourceKind::Snapshot, key, uid: snapshot.uid(), handle, is_managed_here })
+        let source =
+            Self { kind: SourceKind::Snapshot, key, uid: snapshot.uid(), handle, is_managed_here };
+        Ok((source, has_finalizer(&snapshot, RESTORE_FINALIZER)))
     }
 
     /// Reads a source PVC and its PV, and checks that the volume can be cloned.
@@ -166,7 +169,7 @@ impl ResolvedSource {
         client: &Client,
         key: ObjectKey,
         target: RequestedVolume<'_>,
-    ) -> Result<Self, ReconcileError> {
+    ) -> Result<(Self, bool), ReconcileError> {
         let name = &key.name;
         let pvc_api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &key.namespace);
         let Some(pvc) = pvc_api.get_opt(name).await? else {
@@ -176,7 +179,8 @@ impl ResolvedSource {
         let is_managed_here =
             pv.as_ref().is_some_and(|pv| target.driver.owner_of_pv(pv) == ObjectOwner::ThisProcess);
         let handle = check_clone_source(&pvc, pv.as_ref(), target)?;
-        Ok(Self { kind: SourceKind::Pvc, key, uid: pvc.uid(), handle, is_managed_here })
+        let source = Self { kind: SourceKind::Pvc, key, uid: pvc.uid(), handle, is_managed_here };
+        Ok((source, has_finalizer(&pvc, CLONE_FINALIZER)))
     }
 }
 
@@ -204,8 +208,11 @@ pub(super) async fn read_bound_pv(
 /// Returns whether an object has a deletion timestamp and does not have the given finalizer. A
 /// clone or restore must not start from that object, because it could disappear at any time.
 fn is_deleted_without_finalizer(object: &impl ResourceExt, finalizer: &str) -> bool {
-    object.meta().deletion_timestamp.is_some()
-        && !object.finalizers().iter().any(|name| name == finalizer)
+    object.meta().deletion_timestamp.is_some() && !has_finalizer(object, finalizer)
+}
+
+fn has_finalizer(object: &impl ResourceExt, finalizer: &str) -> bool {
+    object.finalizers().iter().any(|name| name == finalizer)
 }
 
 /// Checks that a VolumeSnapshot can be restored into the new volume `target`, and returns the

@@ -159,7 +159,9 @@ impl NodeAssignmentReconciler {
             let has_lost_selection = was_selected && owner != ObjectOwner::ThisProcess;
             previous.failed_selections + u32::from(has_lost_selection)
         });
-        let size_bytes = pvc.spec.as_ref().and_then(|spec| requested_bytes(spec).ok());
+        // A PVC with a selector gets no new volume, so it must not wait for free space.
+        let spec = pvc.spec.as_ref().filter(|spec| spec.selector.is_none());
+        let size_bytes = spec.and_then(|spec| requested_bytes(spec).ok());
         let pending_pvc = PendingPvc {
             class_name: storage_class_name(pvc),
             size_bytes: size_bytes.unwrap_or_default(),

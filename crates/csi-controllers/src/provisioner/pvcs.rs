@@ -2,7 +2,7 @@
 //!
 //! The watch of PVCs fills a work queue, and [`PvcReconciler`] takes each PVC through these steps:
 //!
-//! 1. The PVC waits if the scheduler has to select a node, or if a populator provides the volume.
+//! 1. The PVC waits if the scheduler has to select a node, or if other software provides the PV.
 //! 2. The reconciler builds a [`ProvisioningRequest`] from the PVC and the objects that it names.
 //! 3. [`creation`] records the request in [`UnfinishedVolumes`], calls CreateVolume, creates the
 //!    PV, and removes the record. Kubernetes then binds the PVC to the PV.
@@ -191,6 +191,8 @@ enum ProvisioningStep {
     /// Wait until a volume populator provides the volume. The string is the `kind` of the PVC's
     /// data source.
     WaitForPopulator(String),
+    /// Wait until a PV matches the PVC's selector. Velero's data mover restores volumes this way.
+    WaitForMatchingPv,
     /// Call CreateVolume.
     Create,
 }
@@ -200,9 +202,13 @@ fn next_step(pvc: &PersistentVolumeClaim, class: &StorageClass) -> ProvisioningS
     if !has_immediate_binding(class) && !pvc.annotations().contains_key(SELECTED_NODE_ANNOTATION) {
         return ProvisioningStep::WaitForScheduler;
     }
-    match pvc.spec.as_ref().map(PvcDataSource::from_pvc_spec) {
-        Some(Ok(PvcDataSource::Populator(kind))) => ProvisioningStep::WaitForPopulator(kind),
-        _ => ProvisioningStep::Create,
+    let Some(spec) = &pvc.spec else { return ProvisioningStep::Create };
+    if let Ok(PvcDataSource::Populator(kind)) = PvcDataSource::from_pvc_spec(spec) {
+        ProvisioningStep::WaitForPopulator(kind)
+    } else if spec.selector.is_some() {
+        ProvisioningStep::WaitForMatchingPv
+    } else {
+        ProvisioningStep::Create
     }
 }
 
@@ -341,8 +347,8 @@ impl PvcReconciler {
         }
     }
 
-    /// Creates the volume and the PV for a PVC, unless the PVC has to wait for the scheduler or a
-    /// volume populator. Returns whether a new PV was created.
+    /// Creates the volume and the PV for a PVC, unless the PVC has to wait for the scheduler, a
+    /// volume populator or a matching PV. Returns whether a new PV was created.
     async fn provision(
         &self,
         pvc: Box<PersistentVolumeClaim>,
@@ -363,6 +369,13 @@ impl PvcReconciler {
                 let message =
                     format!("Waiting for a volume populator to fill the volume from a {kind}");
                 self.context.events.emit_normal(pvc.object_ref(&()), "Provisioning", &message);
+                Ok(false)
+            }
+            // A retry cannot help, because a selector is immutable.
+            ProvisioningStep::WaitForMatchingPv => {
+                let error =
+                    "a PVC with a selector cannot be provisioned; waiting for a matching PV";
+                self.report_failure(&ObjectId::from_object(&*pvc), "", &error.into()).await;
                 Ok(false)
             }
             ProvisioningStep::Create => {
@@ -422,7 +435,11 @@ impl PvcReconciler {
             volume_mode: spec.volume_mode.as_deref().unwrap_or("Filesystem"),
             may_convert_mode: !config.prevent_volume_mode_conversion,
         };
-        let source = ResolvedSource::resolve(client, kind, &name, target).await?;
+        let read_at = Instant::now();
+        let (source, has_finalizer) = ResolvedSource::resolve(client, kind, &name, target).await?;
+        if !has_finalizer {
+            self.protection.on_finalizer_missing(&source, read_at);
+        }
         self.protection.protect(&source, &pvc_id).await?;
         Ok(Some(source))
     }

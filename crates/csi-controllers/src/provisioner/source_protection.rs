@@ -17,6 +17,7 @@ mod source_users;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Once};
+use std::time::Instant;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::ObjectMeta;
@@ -45,7 +46,7 @@ pub(super) struct SourceProtection {
     unfinished: UnfinishedVolumes,
     users: SourceUsers,
     /// The sources that may have the finalizer, because this process has tried to add it.
-    protected: Mutex<HashMap<SourceKey, ObjectId>>,
+    protected: Mutex<HashMap<SourceKey, ProtectedSource>>,
     /// Whether this replica is the leader. Only the leader adds and removes finalizers on the
     /// sources of clones and restores, because only the leader knows about all running CreateVolume
     /// calls.
@@ -56,6 +57,14 @@ pub(super) struct SourceProtection {
     /// Ensures that the warning about a missing RBAC permission for VolumeSnapshots is logged only
     /// once.
     forbidden_warning: Once,
+}
+
+/// A PVC or VolumeSnapshot to which this process has tried to add the finalizer.
+struct ProtectedSource {
+    id: ObjectId,
+    /// When the finalizer was last found, added or forbidden, or `None` if it has to be checked.
+    /// While the time is set, further clones and restores need no request for the finalizer.
+    confirmed_at: Option<Instant>,
 }
 
 /// A saved CreateVolume request that is about to be forgotten.
@@ -101,6 +110,13 @@ impl SourceProtection {
         })
     }
 
+    /// Records that a read, which began at `read_at`, has shown a source without the finalizer.
+    pub(super) fn on_finalizer_missing(&self, source: &ResolvedSource, read_at: Instant) {
+        if let Some(protected) = self.protected.lock().get_mut(&(source.kind, source.key.clone())) {
+            protected.confirmed_at.take_if(|confirmed_at| *confirmed_at <= read_at);
+        }
+    }
+
     /// Adds the finalizer to the source of a pending PVC.
     pub(super) async fn protect(
         &self,
@@ -111,7 +127,9 @@ impl SourceProtection {
             return Ok(());
         }
         let source_guard = self.lock_source(&source.key).await;
-        self.write_finalizer_if_permitted(source.kind, &source.id(), true).await?;
+        if !self.is_confirmed(source) {
+            self.write_finalizer_if_permitted(source.kind, &source.id(), true).await?;
+        }
         drop(source_guard);
         // If the watch has already reported the PVC's deletion, no further event will follow.
         if !self.users.contains(pvc_id) {
@@ -134,6 +152,10 @@ impl SourceProtection {
         let is_first_call = !self.unfinished.contains(&request.pvc_id());
         self.unfinished.save(Arc::clone(request)).await?;
         let source_guard = self.lock_source(&source.key).await;
+        // Only the first call follows a read of the source, which would show a lost finalizer.
+        if is_first_call && self.is_confirmed(source) {
+            return Ok(());
+        }
         let result = self.write_finalizer_if_permitted(source.kind, &source.id(), true).await;
         drop(source_guard);
         // Before the first call, no volume can exist, so the record is not needed.
@@ -259,9 +281,25 @@ impl SourceProtection {
         match self.write_finalizer(kind, source_id, is_needed).await {
             Err(error @ ReconcileError::Forbidden(_)) if kind == SourceKind::Snapshot => {
                 self.warn_once(&error);
-                Ok(())
             }
-            result => result,
+            result => result?,
+        }
+        self.set_confirmed(&(kind, source_id.key.clone()), is_needed.then(Instant::now));
+        Ok(())
+    }
+
+    /// Returns whether adding the finalizer to a source can be skipped. The caller must hold the
+    /// source's lock.
+    fn is_confirmed(&self, source: &ResolvedSource) -> bool {
+        let protected = self.protected.lock();
+        protected.get(&(source.kind, source.key.clone())).is_some_and(|protected| {
+            protected.confirmed_at.is_some() && protected.id == source.id()
+        })
+    }
+
+    fn set_confirmed(&self, source: &SourceKey, confirmed_at: Option<Instant>) {
+        if let Some(protected) = self.protected.lock().get_mut(source) {
+            protected.confirmed_at = confirmed_at;
         }
     }
 
@@ -283,7 +321,10 @@ impl SourceProtection {
         };
         let source = (kind, source_id.key.clone());
         if is_needed {
-            self.protected.lock().insert(source.clone(), source_id.clone());
+            let protected = ProtectedSource { id: source_id.clone(), confirmed_at: None };
+            self.protected.lock().insert(source.clone(), protected);
+        } else {
+            self.set_confirmed(&source, None);
         }
         let change = |metadata: &mut ObjectMeta| change_finalizer(metadata, finalizer, is_needed);
         match kind {
@@ -295,7 +336,7 @@ impl SourceProtection {
             }
         }
         let mut protected = self.protected.lock();
-        if !is_needed && protected.get(&source) == Some(source_id) {
+        if !is_needed && protected.get(&source).is_some_and(|source| source.id == *source_id) {
             protected.remove(&source);
         }
         Ok(())

@@ -75,8 +75,8 @@ impl ProtectedSourceReconciler {
                 _ => Vec::from_iter(source_of_finished_pvc(event)),
             };
             for source in sources.iter().filter(|(source_kind, _)| *source_kind == kind) {
-                if let Some(source_id) = protected.get(source) {
-                    queue.add(source_id.clone());
+                if let Some(source) = protected.get(source) {
+                    queue.add(source.id.clone());
                 }
             }
         }));
