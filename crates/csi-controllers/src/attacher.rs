@@ -208,9 +208,17 @@ impl Reconciler for AttachmentReconciler {
     }
 
     /// Writes an attach or detach error into the status of the VolumeAttachment. Kubernetes copies
-    /// the error from there into the events of the pod.
+    /// the error from there into the events of the pod. A restart of the driver causes only an event.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
-        let ControllerContext { config, events, .. } = &self.context;
+        let ControllerContext { config, events, driver_watch, .. } = &self.context;
+        let emit_warning = || {
+            let attachment_ref = id.object_reference::<VolumeAttachment>(&());
+            events.emit_warning(attachment_ref, "AttachmentFailed", error);
+        };
+        if driver_watch.is_caused_by_restart(error) {
+            emit_warning();
+            return;
+        }
         let error_code = match error.grpc_code() {
             Some(code) if config.features.attachment_error_codes => Some(code as i32),
             _ => None,
@@ -228,8 +236,7 @@ impl Reconciler for AttachmentReconciler {
         // An error that does not come from the driver needs an operator, and there may be no pod
         // that shows the error.
         if write_result.is_err() || error.grpc_code().is_none() {
-            let attachment_ref = id.object_reference::<VolumeAttachment>(&());
-            events.emit_warning(attachment_ref, "AttachmentFailed", error);
+            emit_warning();
         }
     }
 }
@@ -245,14 +252,26 @@ impl AttachmentReconciler {
     /// Calls ControllerPublishVolume again for a volume that is already attached, and writes the
     /// returned publish context into the VolumeAttachment.
     ///
-    /// Some drivers reject a second call. That counts as success, and the VolumeAttachment's old
-    /// attach error is cleared. An error with an unknown outcome, such as a timeout, is returned
-    /// for a retry, because the publish context might have changed.
+    /// Some drivers reject a second call, and no call is possible if the PV is being deleted, for
+    /// example. The volume is attached nevertheless, so the old attach error is cleared. An error
+    /// with an unknown outcome, such as a timeout, is returned for a retry, because the publish
+    /// context might have changed.
     async fn refresh_publish_context(
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
-        match self.attach(attachment).await {
+        self.context.driver_watch.check_ready()?;
+        let request = match self.prepare_publish(attachment).await {
+            Err(
+                ReconcileError::Failed(_)
+                | ReconcileError::Blocked(..)
+                | ReconcileError::Forbidden(_),
+            ) => {
+                return self.clear_attach_error(attachment).await;
+            }
+            result => result?,
+        };
+        match self.publish(attachment, request).await {
             Err(ReconcileError::Driver(code, _)) if !UNKNOWN_OUTCOME_CODES.contains(&code) => {
                 self.clear_attach_error(attachment).await
             }
@@ -275,29 +294,48 @@ impl AttachmentReconciler {
         &self,
         attachment: &VolumeAttachment,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
-        let ControllerContext { driver, driver_client, driver_watch, .. } = &self.context;
+        let ControllerContext { driver, driver_watch, .. } = &self.context;
         let id = &ObjectId::from_object(attachment);
-        let node = &attachment.spec.node_name;
         driver_watch.check_ready()?;
         if !driver.has_capability(ControllerCapability::PublishUnpublishVolume) {
             return self.patch_status(id, json!({"attached": true, "attachError": null})).await;
         }
+        let request = self.prepare_publish(attachment).await?;
+        self.publish(attachment, request).await
+    }
+
+    /// Writes the finalizers and annotations that must precede ControllerPublishVolume, and returns
+    /// the request for that call.
+    async fn prepare_publish(
+        &self,
+        attachment: &VolumeAttachment,
+    ) -> Result<ControllerPublishVolumeRequest, ReconcileError> {
         // The VolumeAttachment gets its finalizer last, so that an earlier failure does not block
         // its deletion.
         let pv = self.source_pv(attachment, true).await?;
         call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&pv));
         check_pv_is_attachable(attachment, &pv)?;
-        let request = self.build_publish_request(&pv, node).await?;
+        let request = self.build_publish_request(&pv, &attachment.spec.node_name).await?;
         self.protect_attachment(attachment, &DiskReference::from_pv(&pv)?, &request.node_id)
             .await?;
+        Ok(request)
+    }
 
+    /// Calls ControllerPublishVolume, and returns the VolumeAttachment with its new status.
+    async fn publish(
+        &self,
+        attachment: &VolumeAttachment,
+        request: ControllerPublishVolumeRequest,
+    ) -> Result<Box<VolumeAttachment>, ReconcileError> {
+        let driver_client = &self.context.driver_client;
         let response = driver_client
             .call(driver_client.controller().controller_publish_volume(request))
             .await?;
         let metadata = attachment_metadata_patch(attachment, response.publish_context);
         let status = json!({"attached": true, "attachmentMetadata": metadata, "attachError": null});
-        let updated = self.patch_status(id, status).await?;
-        tracing::info!(volume = pv.name_any(), node, "volume attached");
+        let updated = self.patch_status(&ObjectId::from_object(attachment), status).await?;
+        let volume = &attachment.spec.source.persistent_volume_name;
+        tracing::info!(volume, node = attachment.spec.node_name, "volume attached");
         Ok(updated)
     }
 

@@ -1,13 +1,15 @@
 //! Tests what the attacher sends and records, and when it keeps a finalizer or warns of a leak.
 
+use std::time::Duration;
+
 use csi_identity::ControllerCapability::{PublishReadonly, PublishUnpublishVolume};
 use serde_json::json;
 use tonic::Status;
 
-use crate::eventually;
 use crate::fake_driver::DRIVER_NAME;
 use crate::replaced_objects::{delete_attachment_and_wait, replace_pv, run_until_attached};
 use crate::shared_volumes::{attachment, start_with_attachment};
+use crate::{TestCluster, eventually};
 
 const FINALIZER: &str = "external-attacher/disk-acme-io";
 const NODE_ID_ANNOTATION: &str = "csi.alpha.kubernetes.io/node-id";
@@ -114,4 +116,28 @@ async fn a_failure_to_remove_the_finalizer_of_a_pv_is_reported_and_retried() {
     cluster.wait_for_event("VolumeFailedDelete", "a fault that the test has asked for").await;
     cluster.api.clear_faults();
     eventually("the PV is deleted", || cluster.api.list("persistentvolumes").is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_error_of_an_impossible_reattach_goes_away_when_list_volumes_shows_the_disk_again() {
+    let obstacles: [fn(&TestCluster); 4] = [
+        |cluster| cluster.api.delete("persistentvolumes", "data"),
+        |cluster| cluster.api.remove("persistentvolumes", "data"),
+        |cluster| cluster.api.forbid("GET secrets"),
+        replace_pv,
+    ];
+    for add_obstacle in obstacles {
+        let mut cluster = start_with_attachment().await;
+        cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_secs(1);
+        run_until_attached(&cluster).await;
+        add_obstacle(&cluster);
+        let has_error = || !attachment(&cluster)["status"]["attachError"].is_null();
+        cluster.driver.detach_without_call("data");
+        eventually("the attach fails", has_error).await;
+        cluster.driver.attach_without_call("data", "id of node-1");
+        eventually("the error is gone", || !has_error()).await;
+        let repaired = attachment(&cluster);
+        cluster.let_controllers_react_to("volumeattachments").await;
+        assert_eq!(attachment(&cluster), repaired);
+    }
 }

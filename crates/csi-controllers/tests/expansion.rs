@@ -468,3 +468,49 @@ async fn without_expansion_recovery_the_resizer_removes_the_recovery_fields_and_
     let history = cluster.api.history("persistentvolumeclaims");
     assert!(!history[earlier_versions..].iter().any(has_recovery_field), "{history:?}");
 }
+
+/// Returns the condition types of each version of the only PVC, without repetitions.
+fn condition_history(cluster: &TestCluster) -> Vec<String> {
+    let mut history = Vec::new();
+    for pvc in cluster.api.history("persistentvolumeclaims") {
+        let conditions = pvc["status"]["conditions"].as_array().into_iter().flatten();
+        let types: Vec<_> = conditions.filter_map(|condition| condition["type"].as_str()).collect();
+        history.push(types.join(" "));
+    }
+    history.dedup();
+    history
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_expansion_recovery_a_pvc_that_waits_for_the_kubelet_is_not_resizing() {
+    let pending = "FileSystemResizePending";
+    let mut cluster = start_resizer("2Gi").await;
+    cluster.set_flags("--feature-gates=RecoverVolumeExpansionFailure=false");
+    cluster.run_controllers();
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+    assert_eq!(condition_history(&cluster), ["", "Resizing", pending]);
+
+    // An earlier release has left both conditions.
+    let both = ["Resizing", pending].map(|type_| json!({"type": type_, "status": "True"}));
+    cluster.api.patch("persistentvolumeclaims", "data", &json!({"status": {"conditions": both}}));
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+    assert_eq!(condition_history(&cluster)[4..], [pending]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_expansion_recovery_each_error_is_retried_soon_and_appears_only_in_events() {
+    let mut cluster =
+        start_resizer_with_capabilities(&[ControllerCapability::ExpandVolume], "2Gi").await;
+    cluster.set_flags("--feature-gates=RecoverVolumeExpansionFailure=false");
+    cluster.driver.fail_next_calls([
+        Status::internal("broken"),
+        Status::out_of_range("too large"),
+        Status::not_found("no disk"),
+        Status::invalid_argument("wrong size"),
+    ]);
+    cluster.run_controllers();
+    cluster.wait_for_event("VolumeResizeFailed", "broken").await;
+    cluster.wait_for_event("VolumeResizeSuccessful", "2Gi").await;
+    assert_eq!(condition_history(&cluster), ["", "Resizing", ""]);
+    assert!(!cluster.pvc("data").to_string().contains("node-expansion-not-required"));
+}

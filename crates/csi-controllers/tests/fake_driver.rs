@@ -147,7 +147,7 @@ impl FakeDriver {
         self.lock().errors.clear();
     }
 
-    /// Makes the calls that create, attach or expand a volume, or create any snapshot, hang
+    /// Makes the calls that create, attach, expand or modify a volume, or create any snapshot, hang
     /// until [`Self::unblock_calls`] is called.
     pub(crate) fn block_calls(&self) {
         self.ledger.expect("blocked call");
@@ -387,6 +387,7 @@ impl Controller for FakeDriver {
         request: Request<ControllerModifyVolumeRequest>,
     ) -> Result<Response<ControllerModifyVolumeResponse>, Status> {
         self.lock().calls.push("ControllerModifyVolume");
+        self.wait_while_blocked().await;
         self.take_error(None)?;
         let mut state = self.lock();
         let request = request.into_inner();

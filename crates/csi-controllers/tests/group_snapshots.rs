@@ -16,7 +16,7 @@ fn group_snapshot_key(name: &str) -> String {
 
 /// Returns a cluster that is configured for the snapshotter, and has the VolumeGroupSnapshotContent
 /// `monday` with the given `spec.source`.
-async fn start_with_group_snapshot(source: Value) -> TestCluster {
+pub(crate) async fn start_with_group_snapshot(source: Value) -> TestCluster {
     let cluster = shared_volumes::start_shared_cluster(Controller::Snapshotter).await;
     let secret_key = |part| format!("csi.storage.k8s.io/group-snapshotter-get-secret-{part}");
     let parameters = json!({secret_key("name"): "attach", secret_key("namespace"): "default"});

@@ -25,6 +25,7 @@ mod blocked_objects;
 mod captured_log;
 mod deletion;
 mod driver_outages;
+mod driver_restarts;
 mod expansion;
 mod fake_api_server;
 mod fake_driver;

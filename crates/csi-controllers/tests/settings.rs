@@ -39,7 +39,7 @@ async fn the_configured_csi_call_timeout_is_enforced_and_sent_to_the_driver_in_t
     cluster.driver.block_calls();
     cluster.run_controllers();
     let error = || attachment(&cluster)["status"]["attachError"].to_string();
-    eventually("the attach times out", || error().contains("within 500ms")).await;
+    eventually("the attach times out", || error().contains("timed out after 500ms")).await;
     assert_eq!(cluster.driver.last_request_value("grpc-timeout"), "500000u");
 }
 

@@ -380,7 +380,7 @@ async fn a_stale_attach_error_in_an_attached_volume_attachment_is_cleared_by_rep
     let mut cluster = start_with_attachment().await;
     cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_millis(50);
     cluster.driver.attach_without_call("data", "id of node-1");
-    let status = json!({"attached": true, "attachError": {"message": "no response within 15s"}});
+    let status = json!({"attached": true, "attachError": {"message": "timed out after 15s"}});
     cluster.api.patch("volumeattachments", "a", &json!({"status": status}));
     cluster.run_controllers();
     eventually("the attach error is cleared", || {

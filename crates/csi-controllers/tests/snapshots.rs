@@ -241,6 +241,7 @@ async fn delete_snapshot_is_not_called_for_a_pre_provisioned_snapshot_that_belon
     delete_snapshot(&cluster);
     eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
     assert_eq!(cluster.driver.call_count("DeleteSnapshot"), 0);
+    cluster.wait_for_event("PossibleLeak", "snapshot old belongs to a group snapshot").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -355,4 +356,33 @@ async fn a_driver_without_snapshots_causes_a_clear_error() {
     cluster.replace_driver(name, &[]).await;
     cluster.run_controllers();
     cluster.wait_for_event("SnapshotCreationFailed", "does not support snapshots").await;
+}
+
+/// Velero deletes a backup by importing each snapshot with its old annotations.
+#[tokio::test(start_paused = true)]
+async fn an_imported_snapshot_with_a_copied_group_annotation_is_deleted() {
+    let cluster = start_snapshotter(|content| {
+        content["spec"]["source"] = json!({"snapshotHandle": "id of old"});
+        content["metadata"]["finalizers"] = json!([FINALIZER]);
+        content["metadata"]["annotations"] =
+            json!({"groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle": "group"});
+    })
+    .await;
+    cluster.driver.add_snapshot("old");
+    cluster.run_controllers();
+    eventually("the import is ready", || content(&cluster)["status"]["readyToUse"] == true).await;
+    delete_snapshot(&cluster);
+    eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
+    assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_has_the_usual_code_in_the_metrics_and_the_usual_words_in_the_status() {
+    let mut cluster = start_snapshotter(|_| {}).await;
+    cluster.settings.timeout = Some(std::time::Duration::from_secs(2));
+    cluster.driver.block_calls();
+    let agent = cluster.run_with_agent().await;
+    agent.wait_for("/metrics", r#"/CreateSnapshot",grpc_status_code="DeadlineExceeded"}"#).await;
+    let error = || content(&cluster)["status"]["error"].to_string();
+    eventually("the status shows the timeout", || error().contains("timed out after 2s")).await;
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use csi_proto::csi::v1::GetPluginInfoResponse;
 use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
@@ -17,6 +17,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
@@ -88,7 +89,7 @@ impl Metrics {
     /// The calls appear in `csi_sidecar_operations_seconds`, the metric that the upstream sidecars
     /// use. A call that is dropped before its response is recorded as `DeadlineExceeded`.
     pub fn count<S>(&self, service: S) -> Counted<S> {
-        Counted { service, metrics: self.clone() }
+        Counted { service, metrics: self.clone(), timeout: Duration::MAX }
     }
 
     /// Adds a function that writes more metrics in the Prometheus text format. The function runs
@@ -220,13 +221,24 @@ impl fmt::Debug for Metrics {
 pub struct Counted<S> {
     service: S,
     metrics: Metrics,
+    timeout: Duration,
 }
 
 impl<S> Counted<S> {
+    /// Records each call that fails after `timeout` as `DeadlineExceeded`, as the upstream sidecars
+    /// do. This method does not limit the calls.
+    ///
+    /// Pass the timeout that your requests carry. At that deadline, a server cancels the call or
+    /// returns an error with any code.
+    #[must_use]
+    pub fn count_as_timeout_after(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
     /// Returns the same transport, but with its calls recorded in `metrics` instead of the previous
     /// metrics.
     pub(crate) fn count_in(self, metrics: &Metrics) -> Self {
-        metrics.count(self.service)
+        Self { metrics: metrics.clone(), ..self }
     }
 }
 
@@ -251,6 +263,7 @@ where
             metrics: self.metrics.clone(),
             method: request.uri().path().to_owned(),
             started: Instant::now(),
+            timeout: self.timeout,
             code: None,
         };
         let pending_response = self.service.call(request);
@@ -276,6 +289,7 @@ struct InFlightCall {
     /// The gRPC path of the method, such as `/csi.v1.Identity/Probe`.
     method: String,
     started: Instant,
+    timeout: Duration,
     /// The gRPC code of the response, or `None` until the code has arrived.
     code: Option<Code>,
 }
@@ -294,7 +308,10 @@ impl Drop for InFlightCall {
     fn drop(&mut self) {
         let driver_name = self.metrics.driver_name().unwrap_or_else(|| "unknown-driver".into());
         // A call without a code was dropped before its response, usually because of a timeout.
-        let code = self.code.unwrap_or(Code::DeadlineExceeded);
+        let mut code = self.code.unwrap_or(Code::DeadlineExceeded);
+        if code != Code::Ok && self.started.elapsed() >= self.timeout {
+            code = Code::DeadlineExceeded;
+        }
         let labels = [
             ("driver_name", driver_name),
             ("method_name", std::mem::take(&mut self.method)),

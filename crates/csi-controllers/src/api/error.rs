@@ -58,6 +58,10 @@ pub(crate) enum ReconcileError {
     /// error, and retries after a backoff.
     #[error("{}: {}", code_name(*.0), printable_line(.1))]
     Driver(Code, String),
+    /// The driver does not listen, or the connection broke during a call, whose outcome is then
+    /// unknown. The controller emits an event, and retries when the driver is back.
+    #[error("{}: {}", code_name(Code::Unavailable), printable_line(.0))]
+    DriverUnreachable(String),
 }
 
 impl From<String> for ReconcileError {
@@ -94,7 +98,11 @@ impl From<kube::Error> for ReconcileError {
 impl ReconcileError {
     /// Returns the gRPC code if this is the error of a call to the driver.
     pub(crate) fn grpc_code(&self) -> Option<Code> {
-        if let Self::Driver(code, _) = self { Some(*code) } else { None }
+        match self {
+            Self::Driver(code, _) => Some(*code),
+            Self::DriverUnreachable(_) => Some(Code::Unavailable),
+            _ => None,
+        }
     }
 
     /// Converts the error of a request that writes a Kubernetes object, after the controller has

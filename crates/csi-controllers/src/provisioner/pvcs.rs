@@ -253,7 +253,8 @@ impl Reconciler for PvcReconciler {
                 | ReconcileError::Blocked(..)
                 | ReconcileError::Forbidden(_)
                 | ReconcileError::MissingApi(_)
-                | ReconcileError::Driver(..),
+                | ReconcileError::Driver(..)
+                | ReconcileError::DriverUnreachable(_),
             ) => {
                 metrics.record_failure(&labels);
             }

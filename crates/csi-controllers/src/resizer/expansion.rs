@@ -13,8 +13,9 @@
 //! After a final error, the user can request another size. After a call with an unknown outcome,
 //! the same size is retried first, because the driver may still be working on it.
 //!
-//! With `RecoverVolumeExpansionFailure=false`, only the PVC's conditions show the progress, and each
-//! attempt uses the requested size.
+//! With `RecoverVolumeExpansionFailure=false`, the reconciler acts like csi-resizer v1.12. The PVC
+//! has either the condition `Resizing` or `FileSystemResizePending`, and only events show errors.
+//! Each attempt uses the requested size, and each error of the driver has the ordinary backoff.
 
 mod annotated_pvs;
 mod free_space;
@@ -224,7 +225,7 @@ impl ExpansionReconciler {
     }
 
     /// Writes an error of ControllerExpandVolume into the PVC's status. Writes nothing if the
-    /// outcome is unknown, as after a timeout.
+    /// outcome is unknown, as after a timeout, or without `RecoverVolumeExpansionFailure`.
     ///
     /// If the error code says that the expansion is impossible, such as OUT_OF_RANGE, the next
     /// attempt waits for the maximum backoff. The exception is INVALID_ARGUMENT for a call with a
@@ -236,6 +237,10 @@ impl ExpansionReconciler {
         has_secret: bool,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
+        let ControllerContext { config, driver_watch, .. } = &self.context;
+        if !config.features.expansion_recovery || driver_watch.is_caused_by_restart(error) {
+            return Ok(());
+        }
         match error.grpc_code() {
             // The status stays in progress, because the driver may still be expanding the volume.
             Some(code) if UNKNOWN_OUTCOME_CODES.contains(&code) => Ok(()),
@@ -246,7 +251,7 @@ impl ExpansionReconciler {
                 // operator may correct soon.
                 let may_be_wrong_secret = has_secret && code == Code::InvalidArgument;
                 if !may_be_wrong_secret {
-                    attempts.delay_next_attempt(self.context.config.max_backoff);
+                    attempts.delay_next_attempt(config.max_backoff);
                 }
                 Ok(())
             }

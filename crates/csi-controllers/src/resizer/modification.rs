@@ -104,7 +104,9 @@ impl ModificationReconciler {
         events.emit_normal(pvc_ref.clone(), "VolumeModify", &message);
         let result =
             driver_client.call(driver_client.controller().controller_modify_volume(request)).await;
-        if let Err(ReconcileError::Driver(code, error_message)) = &result {
+        if let Err(error @ ReconcileError::Driver(code, error_message)) = &result
+            && !self.context.driver_watch.is_caused_by_restart(error)
+        {
             let status = Status::new(*code, printable_line(error_message));
             self.save_progress(pvc, class_name, ModificationProgress::Failed(&status)).await?;
             // Retries are rare until the user names another class. If there is a Secret, the normal

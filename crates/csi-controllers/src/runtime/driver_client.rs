@@ -164,7 +164,7 @@ impl DriverClient {
 
     fn intercepted_channel(&self) -> DriverChannel {
         InterceptedService::new(
-            self.metrics.count(self.channel()),
+            self.metrics.count(self.channel()).count_as_timeout_after(self.call_timeout),
             TimeoutInterceptor(self.call_timeout),
         )
     }
@@ -229,7 +229,7 @@ impl DriverClient {
     }
 
     /// Runs a gRPC call with this client's timeout, and records the result, from which outages of
-    /// the storage backend are detected. Every error is a [`ReconcileError::Driver`].
+    /// the storage backend are detected. Every error has a [`ReconcileError::grpc_code`].
     pub(crate) async fn call<T>(
         &self,
         grpc_call: impl Future<Output = Result<Response<T>, Status>>,
@@ -252,7 +252,7 @@ impl DriverClient {
                 result = &mut grpc_call => break result,
                 () = &mut aborted => {
                     let message = "no response, and another process now owns the socket";
-                    return Err(record_failed_call(Code::Unavailable, message.to_owned(), false));
+                    return Err(record_unreachable_driver(message));
                 }
                 () = sleep(CONNECTION_CHECK_TIMEOUT.min(call_timeout)) => self.slow_call.notify_one(),
             }
@@ -260,6 +260,8 @@ impl DriverClient {
         // From the outside in, the three results come from the timeout, `catch_unwind` and the
         // call. Only errors of the transport have a source.
         let has_response = matches!(&result, Ok(Ok(Err(status))) if status.source().is_none());
+        // CloudNativePG fails a backup at an error without the words "timed out".
+        let timed_out = || format!("timed out after {call_timeout:?}");
         let (code, message) = match result {
             Ok(Ok(Ok(response))) => {
                 tracing::debug!(method, took = ?start.elapsed(), "driver responded");
@@ -268,19 +270,19 @@ impl DriverClient {
             }
             // At the deadline, grpc-go resets the stream, which is an error of the transport.
             Ok(Ok(Err(status))) if start.elapsed() >= call_timeout && status.source().is_some() => {
-                (Code::DeadlineExceeded, format!("no response within {call_timeout:?}"))
+                (Code::DeadlineExceeded, timed_out())
             }
             // Many drivers return INTERNAL when their deadline passes, although the storage backend
             // continues the operation.
-            Ok(Ok(Err(status))) if start.elapsed() >= call_timeout => (
-                Code::DeadlineExceeded,
-                format!("no result within {call_timeout:?}: {}", status.message()),
-            ),
+            Ok(Ok(Err(status))) if start.elapsed() >= call_timeout => {
+                (Code::DeadlineExceeded, format!("{}: {}", timed_out(), status.message()))
+            }
+            Ok(Ok(Err(status))) if status.code() == Code::Unavailable && !has_response => {
+                return Err(record_unreachable_driver(status.message()));
+            }
             Ok(Ok(Err(status))) => (status.code(), status.message().to_owned()),
             Ok(Err(_panic)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
-            Err(_elapsed) => {
-                (Code::DeadlineExceeded, format!("no response within {call_timeout:?}"))
-            }
+            Err(_elapsed) => (Code::DeadlineExceeded, timed_out()),
         };
         Err(record_failed_call(code, message, has_response))
     }
@@ -449,6 +451,13 @@ fn record_failed_call(code: Code, message: String, has_response: bool) -> Reconc
     }
 }
 
+/// Records a call that has failed for lack of a connection, and returns the call's error.
+fn record_unreachable_driver(message: &str) -> ReconcileError {
+    let error = ReconcileError::DriverUnreachable(message.to_owned());
+    call_tracking::record_call_failure(&error, false);
+    error
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::net::UnixListener;
@@ -462,10 +471,10 @@ mod tests {
             DriverClient::new("/none.sock".parse().unwrap(), Duration::ZERO, Metrics::default());
         let reset = Status::from_error(Box::new(std::io::Error::other("stream no longer needed")));
         for (status, expected) in [
-            (reset, "DEADLINE_EXCEEDED: no response within 0ns"),
+            (reset, "DEADLINE_EXCEEDED: timed out after 0ns"),
             (
                 Status::internal("array is slow"),
-                "DEADLINE_EXCEEDED: no result within 0ns: array is slow",
+                "DEADLINE_EXCEEDED: timed out after 0ns: array is slow",
             ),
         ] {
             let error = client.call::<()>(async { Err(status) }).await.unwrap_err();

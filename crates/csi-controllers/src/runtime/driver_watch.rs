@@ -9,8 +9,9 @@
 //! - **Reconnecting**: the task queries the driver again, and the old [`DriverInfo`] stays
 //!   published. If the driver does not respond within [`RESTART_GRACE_PERIOD`], it becomes absent.
 //!
-//! Each time that the driver becomes present, the task signals a *recovery*, which ends the
-//! backoffs in all work queues.
+//! The work queues start attempts only while the driver is present, just as the upstream sidecars
+//! exit and then wait for a ready driver. Each time that the driver becomes present, the task
+//! signals a *recovery*, which ends the backoffs in all work queues.
 //!
 //! Readiness is tracked separately. With `--gate-on-readiness`, a present driver that is not ready
 //! gets no new work; see [`DriverWatch::check_ready`].
@@ -47,8 +48,7 @@ pub(crate) struct DriverWatch {
     driver: watch::Receiver<Option<Arc<DriverInfo>>>,
     /// Signals each time that the driver is reachable or ready again.
     recoveries: watch::Receiver<()>,
-    /// The reason why the latest query of the driver's capabilities has not succeeded, or `None`
-    /// after a success.
+    /// The reason why the driver is not present, or `None` while it is present.
     describe_error: watch::Receiver<Option<String>>,
     /// Whether the controllers pause while the driver is not ready (`--gate-on-readiness`).
     gate_on_readiness: watch::Receiver<bool>,
@@ -105,7 +105,10 @@ impl DriverWatch {
                 recovery_sender.send_replace(());
                 driver_sender.send_replace(Some(Arc::new(driver)));
                 tokio::select! {
-                    () = driver_client.wait_until_disconnected() => sleep(RECONNECT_DELAY).await,
+                    () = driver_client.wait_until_disconnected() => {
+                        error_sender.send_replace(Some("the connection was lost".to_owned()));
+                        sleep(RECONNECT_DELAY).await;
+                    }
                     () = task_watch.wait_until_ready_again(&recovery_sender) => {}
                 }
             }
@@ -147,6 +150,23 @@ impl DriverWatch {
         tokio::select! {
             () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
             () = wait_for_change(&mut self.faults) => {}
+        }
+    }
+
+    /// Returns whether the driver has reported its capabilities over the current connection.
+    pub(crate) fn is_present(&self) -> bool {
+        self.describe_error.borrow().is_none()
+    }
+
+    /// Returns whether a call has failed because the driver has stopped or is still starting.
+    ///
+    /// Such an error says nothing about the object, and must stay out of its status. Backup tools
+    /// give up as soon as a status shows an error.
+    pub(crate) fn is_caused_by_restart(&self, error: &ReconcileError) -> bool {
+        match error {
+            ReconcileError::DriverUnreachable(_) => true,
+            ReconcileError::Driver(..) => !self.is_present(),
+            _ => false,
         }
     }
 

@@ -177,8 +177,8 @@ impl WorkQueue {
         self.0.changed.notify_one();
     }
 
-    /// Runs the work queue forever: whenever an object is due and a worker is free, starts to
-    /// reconcile that object.
+    /// Runs the work queue forever: whenever an object is due, a worker is free and the driver is
+    /// present, starts to reconcile that object.
     async fn run<W: Reconciler>(
         self,
         context: ControllerContext,
@@ -197,7 +197,7 @@ impl WorkQueue {
         };
         loop {
             length_gauge.set(self.0.schedule.lock().len());
-            while running.len() < worker_count {
+            while running.len() < worker_count && driver_watch.is_present() {
                 let in_flight_guard = in_flight.enter().await;
                 let next = self
                     .0
@@ -214,7 +214,8 @@ impl WorkQueue {
                 }));
             }
             let next_due = self.0.schedule.lock().next_due(running_retries < max_retries);
-            let waits_for_next_due = next_due.is_some() && running.len() < worker_count;
+            let waits_for_next_due =
+                next_due.is_some() && running.len() < worker_count && driver_watch.is_present();
             tokio::select! {
                 Some(was_retry) = running.join_next() => {
                     running_retries -= usize::from(was_retry.unwrap_or(false));

@@ -17,8 +17,8 @@ use std::sync::OnceLock;
 use csi_identity::{ControllerCapability, printable_line};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::ResourceExt;
 use kube::api::{DynamicObject, Patch};
+use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
 use serde_json::{Value, from_value, json};
 use tonic::Code;
@@ -77,6 +77,8 @@ impl Reconciler for SnapshotReconciler {
                 attempts.begin_step("delete", uid)?;
                 if let Some(handle) = handle {
                     self.delete_in_driver(content, handle).await?;
+                } else if content.is_group_member() {
+                    self.report_kept_member(content);
                 }
                 self.set_finalizer(content, false).await
             }
@@ -85,7 +87,7 @@ impl Reconciler for SnapshotReconciler {
 
     /// Emits a warning event for a failed snapshot operation. If creating the snapshot or checking
     /// its readiness has failed, also writes the error into the status of the VolumeSnapshotContent
-    /// or VolumeGroupSnapshotContent.
+    /// or VolumeGroupSnapshotContent, unless the snapshotter only waits for the driver.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let names = match self.kind() {
             SnapshotKind::Single => SINGLE_SNAPSHOT_NAMES,
@@ -98,7 +100,12 @@ impl Reconciler for SnapshotReconciler {
         };
         let content_ref = id.object_reference::<SnapshotContent>(&self.kind());
         self.context.events.emit_warning(content_ref, reason, error);
-        if matches!(step, "create" | "check") {
+        let driver_watch = &self.context.driver_watch;
+        let is_paused = error.grpc_code().is_none() && driver_watch.check_ready().is_err();
+        if matches!(step, "create" | "check")
+            && !is_paused
+            && !driver_watch.is_caused_by_restart(error)
+        {
             let status_error = json!({
                 "message": printable_line(&error.to_string()),
                 "time": Time(Timestamp::now()),
@@ -323,12 +330,28 @@ impl SnapshotReconciler {
             && snapshot.snapshot_id == handle.id()
             && !snapshot.group_snapshot_id.is_empty()
         {
+            self.report_kept_member(content);
             return Ok(());
         }
         result?;
         tracing::info!(content = content.name_any(), snapshot = handle.id(), "snapshot deleted");
         self.on_capacity_changed();
         self.patch_status(&ObjectId::from_object(content), content.status_after_deletion()).await
+    }
+
+    /// Warns that an imported member of a group snapshot stays despite its policy Delete. Only the
+    /// whole group can be deleted, and a backup tool may have discarded the group's objects.
+    fn report_kept_member(&self, content: &SnapshotContent) {
+        if content.spec.deletion_policy == "Delete"
+            && let Some(handle) = &content.spec.source.snapshot_handle
+        {
+            let message = format!(
+                "snapshot {handle} belongs to a group snapshot, and is deleted only with that \
+                 group; if the group has no VolumeGroupSnapshotContent and nobody needs it, delete \
+                 it in the storage system"
+            );
+            self.context.events.report_leak(content.object_ref(&self.kind()), &message);
+        }
     }
 
     /// Checks that the driver is ready, and that it supports single snapshots or group snapshots,

@@ -136,9 +136,12 @@ impl SnapshotContent {
             .status
             .as_ref()
             .is_some_and(|status| status.volume_group_snapshot_handle.is_some());
+        // Backup tools copy the annotation to the snapshots that they import.
+        let has_original_annotation = self.spec.source.volume_handle.is_some()
+            && self.annotations().contains_key(GROUP_MEMBER_ANNOTATION);
         !self.is_group()
             && (has_group_in_status
-                || self.annotations().contains_key(GROUP_MEMBER_ANNOTATION)
+                || has_original_annotation
                 || self.labels().contains_key(IMPORTED_MEMBER_LABEL))
     }
 

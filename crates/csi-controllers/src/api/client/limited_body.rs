@@ -113,9 +113,9 @@ impl Body for LimitedBody {
                 let idle_timer = self.idle_timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
                 ready!(idle_timer.as_mut().poll(context));
                 match self.idle_timeout {
-                    IdleTimeout::Fails(_) => {
-                        Some(Err(ConnectError(format!("the response stalled for {timeout:?}"))))
-                    }
+                    IdleTimeout::Fails(_) => Some(Err(ConnectError(format!(
+                        "timed out: the response stalled for {timeout:?}"
+                    )))),
                     IdleTimeout::Ends(_) => None,
                 }
             }

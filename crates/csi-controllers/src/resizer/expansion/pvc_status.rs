@@ -74,7 +74,7 @@ pub(super) fn remaining_work(pvc: &PersistentVolumeClaim, has_recovery: bool) ->
     let may_have_outdated_fields = if has_recovery {
         is_with_kubelet(pvc) && unfinished_target(pvc).is_none()
     } else {
-        has_recovery_fields(pvc)
+        has_recovery_fields(pvc) || has_both_progress_conditions(pvc)
     };
     if may_have_outdated_fields || has_obsolete_error(pvc) {
         return Some(PvcWork::Always);
@@ -92,6 +92,11 @@ fn requests_more(pvc: &PersistentVolumeClaim) -> bool {
 /// because an administrator has expanded the volume by hand.
 fn has_obsolete_error(pvc: &PersistentVolumeClaim) -> bool {
     has_condition(pvc, RESIZE_ERROR_CONDITION) && !requests_more(pvc)
+}
+
+/// Returns whether a PVC is still `Resizing` while it waits for the kubelet.
+fn has_both_progress_conditions(pvc: &PersistentVolumeClaim) -> bool {
+    has_condition(pvc, RESIZING_CONDITION) && has_condition(pvc, FILESYSTEM_PENDING_CONDITION)
 }
 
 fn has_condition(pvc: &PersistentVolumeClaim, type_: &str) -> bool {
@@ -213,8 +218,8 @@ pub(super) fn next_target_size<'a>(
     Some(if must_finish_last_target { last_target } else { requested })
 }
 
-/// Builds the merge patch that removes an obsolete error and outdated recovery fields from a PVC's
-/// status, or returns `None` if the PVC has neither.
+/// Builds the merge patch that removes obsolete conditions and outdated recovery fields from a
+/// PVC's status, or returns `None` if the PVC has neither.
 ///
 /// If `has_recovery` is false, both fields are outdated, because nothing updates them. Otherwise,
 /// the resize status is outdated if an old kubelet has finished the expansion without clearing it.
@@ -227,21 +232,23 @@ pub(super) fn outdated_status_patch(
         "metadata": {"resourceVersion": pvc.metadata.resource_version},
         "status": {"allocatedResourceStatuses": {STORAGE_RESOURCE: null}},
     });
-    let has_obsolete_error = has_obsolete_error(pvc);
-    if has_obsolete_error {
+    let has_obsolete_condition =
+        has_obsolete_error(pvc) || (!has_recovery && has_both_progress_conditions(pvc));
+    if has_obsolete_condition {
         let types = [RESIZING_CONDITION, RESIZE_ERROR_CONDITION];
         patch["status"]["conditions"] = json!(pvc_conditions::replace_conditions(pvc, &types, []));
     }
     if !has_recovery {
         patch["status"]["allocatedResources"] = json!({STORAGE_RESOURCE: null});
-        return (has_obsolete_error || has_recovery_fields(pvc)).then_some(patch);
+        return (has_obsolete_condition || has_recovery_fields(pvc)).then_some(patch);
     }
     let is_finished = unfinished_target(pvc).is_none() && has_reached_pv_capacity(pvc, pv);
-    (has_obsolete_error || (is_with_kubelet(pvc) && is_finished)).then_some(patch)
+    (has_obsolete_condition || (is_with_kubelet(pvc) && is_finished)).then_some(patch)
 }
 
 /// Builds the merge patch that writes the progress of an expansion into a PVC's status. The patch
-/// has the recovery fields only if `has_recovery` is true.
+/// has the recovery fields, an error and the annotation for the kubelet only if
+/// `has_recovery` is true.
 ///
 /// The patch contains the PVC's resource version, so it fails if the PVC has changed since.
 pub(super) fn expansion_patch(
@@ -252,7 +259,7 @@ pub(super) fn expansion_patch(
 ) -> Value {
     let condition = |type_, message| PvcCondition { type_, reason: None, message };
     let resizing = || condition(RESIZING_CONDITION, None);
-    let (new_resize_status, new_conditions) = match progress {
+    let (new_resize_status, mut new_conditions) = match progress {
         ExpansionProgress::Begun => (Some("ControllerResizeInProgress"), vec![resizing()]),
         ExpansionProgress::Failed(reason) => (
             Some("ControllerResizeInProgress"),
@@ -268,7 +275,14 @@ pub(super) fn expansion_patch(
         }
         ExpansionProgress::Finished => (None, vec![]),
     };
+    if !has_recovery {
+        // Some operators start the pod that finishes an expansion only after `Resizing` is gone.
+        let is_pending = progress == ExpansionProgress::NodePending;
+        let only_type = if is_pending { FILESYSTEM_PENDING_CONDITION } else { RESIZING_CONDITION };
+        new_conditions.retain(|condition| condition.type_ == only_type);
+    }
     let is_finished = progress == ExpansionProgress::Finished;
+    let skips_node = is_finished && has_recovery;
     // The driver may have rounded the size up, but quotas have to count the requested size.
     let new_allocated_size = match progress {
         ExpansionProgress::NodePending | ExpansionProgress::Finished => {
@@ -284,7 +298,7 @@ pub(super) fn expansion_patch(
     let mut patch = json!({
         "metadata": {
             "resourceVersion": pvc.metadata.resource_version,
-            "annotations": {NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: is_finished.then_some("true")},
+            "annotations": {NODE_EXPANSION_NOT_REQUIRED_ANNOTATION: skips_node.then_some("true")},
         },
         "status": {"conditions": conditions},
     });

@@ -213,6 +213,7 @@ impl RetryState {
             | ReconcileError::Forbidden(_)
             | ReconcileError::MissingApi(_)
             | ReconcileError::Driver(..)
+            | ReconcileError::DriverUnreachable(_)
             | ReconcileError::Failed(_) => self.increase_backoff(error, backoff),
         }
     }
