@@ -71,12 +71,12 @@ class Pod:
         self.environment = {"POD_NAMESPACE": namespace, "NAMESPACE": namespace} | ({"NODE_NAME": node} if node else {})
         self.containers: list[Container] = []
 
-    def sidecar(self, role: str, *flags: str, upstream: bool = False) -> Container:
+    def sidecar(self, role: str, *flags: str, upstream: bool = False, directory: Path = BUILT) -> Container:
         """Starts the sidecar `csi-ROLE`, such as csi-provisioner.
 
-        By default, the container runs our binary. With `upstream`, it runs the upstream binary.
+        By default, the container runs our binary. With `upstream`, it runs the upstream binary in `directory`.
         """
-        program = (BUILT if upstream else OURS.parent) / f"csi-{role}"
+        program = (directory if upstream else OURS.parent) / f"csi-{role}"
         return self._start(role, program, f"--csi-address={self.socket}", *flags)
 
     def agent(self, roles: Sequence[str], *flags: str) -> Container:

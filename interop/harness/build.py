@@ -80,7 +80,12 @@ def switch_tools() -> None:
 def old_sidecars() -> None:
     """Installs Helm, and builds the upstream sidecars of August 2024."""
     helms()
-    command = ["go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", f"{OLD_SIDECARS}/", "tool"]
+    old_sidecar("tool")
+
+
+def old_sidecar(package: str) -> None:
+    """Builds a Go package of programs/old-sidecars. The pattern `tool` selects all its sidecars."""
+    command = ["go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", f"{OLD_SIDECARS}/", package]
     subprocess.run(command, cwd=INTEROP / "programs/old-sidecars", env=os.environ | {"CGO_ENABLED": "0"}, check=True)
 
 

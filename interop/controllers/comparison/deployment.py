@@ -1,12 +1,15 @@
 """Chooses the driver's capabilities and behaviour, and the sidecars' flags, for one seed."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 GIB = 1 << 30
 ZONE = "topology.example.com/zone"
 RACK = "topology.example.com/rack"
 REGION = "topology.example.com/region"
+# The `--retry-interval-max` of csi-resizer v1.12 and its counterpart, in seconds. It is far above the first backoff, so
+# that the test can tell the two apart on a busy machine.
+OLD_RESIZER_MAX_BACKOFF = 15
 
 # The probability that a generated driver has each controller capability
 CAPABILITIES = {
@@ -47,6 +50,8 @@ class Traits:
     replicas: int
     # If true, the driver reports a new snapshot as ready immediately. If false, the sidecar must ask a second time.
     snapshots_at_once: bool
+    # Whether the driver is deployed with csi-resizer v1.12, which runs without RecoverVolumeExpansionFailure
+    has_old_resizer: bool = False
 
     @classmethod
     def choose(cls, random: Random) -> "Traits":
@@ -54,7 +59,7 @@ class Traits:
         # The CSI specification allows LIST_VOLUMES_PUBLISHED_NODES only together with PUBLISH_UNPUBLISH_VOLUME.
         if "PUBLISH_UNPUBLISH_VOLUME" not in capabilities:
             capabilities = [name for name in capabilities if name != "LIST_VOLUMES_PUBLISHED_NODES"]
-        return cls(
+        traits = cls(
             capabilities=capabilities,
             has_topology=random.random() < 0.7,
             has_groups="CREATE_DELETE_SNAPSHOT" in capabilities and random.random() < 0.6,
@@ -68,6 +73,11 @@ class Traits:
             replicas=random.choice([0, 1, 1, 2]),
             snapshots_at_once=random.random() < 0.7,
         )
+        if traits.can_expand and random.random() < 0.3:
+            # That resizer needs a version of the VolumeAttributesClass API that the cluster does not serve.
+            capabilities = [name for name in capabilities if name != "MODIFY_VOLUME"]
+            return replace(traits, capabilities=capabilities, has_old_resizer=True)
+        return traits
 
     def can(self, capability: str) -> bool:
         return capability in self.capabilities
@@ -109,7 +119,14 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
         "provisioner": provisioner,
         "attacher": ["--reconcile-sync=2s", *some("--default-fstype=ext3", "--max-entries=500")],
     }
-    if traits.can_expand or traits.can("MODIFY_VOLUME"):
+    if traits.has_old_resizer:
+        gates = "RecoverVolumeExpansionFailure=false,VolumeAttributesClass=false"
+        flags["resizer"] = [
+            f"--feature-gates={gates},AnnotateFsResize={random.choice(['true', 'false'])}",
+            f"--retry-interval-max={OLD_RESIZER_MAX_BACKOFF}s",
+            *some("--handle-volume-inuse-error=false"),
+        ]
+    elif traits.can_expand or traits.can("MODIFY_VOLUME"):
         flags["resizer"] = some(
             "--extra-modify-metadata", "--handle-volume-inuse-error=false", "--feature-gates=AnnotateFsResize=false"
         )

@@ -4,6 +4,7 @@ import threading
 from collections import defaultdict
 
 from controllers.api import KINDS, Api, Json, field
+from controllers.comparison.signs import signs_of
 from harness.processes import Failure
 
 GROUP_SNAPSHOTS = "groupsnapshot.storage.k8s.io/v1"
@@ -39,6 +40,8 @@ class Mirror:
         self.uids: defaultdict[str, dict[str, tuple[str, str]]] = defaultdict(dict)
         # For each object UID, maps the type and reason of an event to the event's latest message.
         self.events: defaultdict[str, dict[tuple[str, str], str]] = defaultdict(dict)
+        # For each test run, the kind and name of an object together with each sign that its status has ever shown
+        self.signs: defaultdict[str, set[tuple[str, str, str]]] = defaultdict(set)
         self._error: Exception | None = None
         for kind in (*COMPARED_KINDS, "Event"):
             threading.Thread(target=self._run, args=[kind], daemon=True).start()
@@ -73,6 +76,7 @@ class Mirror:
         owner = metadata.get("namespace") or spec.get("attacher") or spec.get("driver") or spec["csi"]["driver"]
         owner, key = owner.partition(".")[0], (kind, metadata["name"])
         self.uids[owner][metadata["uid"]] = key
+        self.signs[owner].update([(*key, sign) for sign in signs_of(kind, item)])
         if is_deleted:
             self.objects[owner].pop(key, None)
         else:

@@ -13,6 +13,7 @@ from controllers.api import Json
 from controllers.comparison.classes import RESERVED
 from controllers.comparison.deployment import GIB
 from controllers.comparison.side import Side
+from controllers.comparison.signs import awaits_kubelet
 from controllers.comparison.workload import PV, PVC, Action, Goal
 
 ATTACHMENT, SNAPSHOT, CONTENT = "VolumeAttachment", "VolumeSnapshot", "VolumeSnapshotContent"
@@ -278,12 +279,11 @@ class Expand(Operation):
         return [*super().changes(), self.request_more, self.request_less]
 
     def act_as_kubernetes(self) -> None:
-        if self.is_deleted or self._field("status.allocatedResourceStatuses.storage") != "NodeResizePending":
+        if self.is_deleted or not awaits_kubelet(self._field("status")):
             return
         # The code below finishes the expansion, as the kubelet would. First check the PVC on the API server, because
         # the cache can still show NodeResizePending after an earlier call has finished the expansion.
-        status = self.side.api.get(*self.subject)["status"]
-        if status.get("allocatedResourceStatuses") == {"storage": "NodeResizePending"}:
+        if awaits_kubelet(self.side.api.get(*self.subject)["status"]):
             capacity = self.side.api.get(PV, self.pv)["spec"]["capacity"]
             finished = {"capacity": capacity, "allocatedResourceStatuses": None, "conditions": None}
             self.side.patch(*self.subject, {"status": finished})

@@ -12,6 +12,7 @@ from typing import Any, cast
 from controllers.api import Json, field
 from controllers.comparison.differences import Record
 from controllers.comparison.side import Side
+from controllers.comparison.signs import SIGNS
 
 VOLATILE = ["managedFields", "generation"]
 # The list fields that the test sorts before it compares them, because their order is arbitrary. The order of finalizers
@@ -57,7 +58,17 @@ class Recorder:
                 while (kind, name) in record.objects:
                     name += " again"
             record.objects[kind, self._text(name)] = item
+        record.objects |= self.record_signs().objects
         return record
+
+    def record_signs(self) -> Record:
+        """Records only the signs that each status has shown so far."""
+        seen = self.side.mirror.signs[self.side.name].copy()
+        self._update_placeholders()
+        signs: Json = {}
+        for kind, name, sign in seen:
+            signs.setdefault(f"{kind} {self._text(name)}", {})[sign] = True
+        return Record({}, {(SIGNS, ""): signs})
 
     def _update_placeholders(self) -> None:
         """Chooses a fixed text, such as `<UID of data1>`, to replace each UID and each hash in an object's name.

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from controllers.comparison.deployment import Traits
 from controllers.comparison.differences import Difference
+from controllers.comparison.signs import OTHER, SECRET, SIGNS, UNREACHABLE, cause_of
 
 
 @dataclass(frozen=True)
@@ -105,7 +106,37 @@ def is_request_withdrawn_before_first_call(difference: Difference, _: Traits) ->
     return difference.incident.startswith(("Expand, request_less, no Secret", "Modify, name_no_class, no Secret"))
 
 
+def sign_only_of_upstream(difference: Difference) -> str:
+    """Returns the sign that only the upstream sidecars have shown, or an empty string for any other difference."""
+    return difference.path[-1] if difference.kind == SIGNS and difference.upstream else ""
+
+
+def is_error_of_interrupted_call(difference: Difference, _: Traits) -> bool:
+    return cause_of(sign_only_of_upstream(difference)) == UNREACHABLE
+
+
+def is_error_of_outdated_cache(difference: Difference, _: Traits) -> bool:
+    return cause_of(sign_only_of_upstream(difference)) == OTHER
+
+
+def is_progress_without_secret(difference: Difference, _: Traits) -> bool:
+    sign = sign_only_of_upstream(difference)
+    if not difference.incident.startswith(("Expand", "Modify")) or "no Secret" not in difference.incident:
+        return False
+    is_start = sign in ("Resizing", "ControllerResizeInProgress", "ModifyingVolume", "ModifyInProgress")
+    return is_start or cause_of(sign) == SECRET
+
+
+def is_lease_released_without_driver(difference: Difference, _: Traits) -> bool:
+    is_counter = (difference.kind, difference.path) == ("Lease", ("spec", "leaseTransitions"))
+    return is_counter and difference.incident == "driver restart" and (difference.upstream, difference.ours) == (0, 1)
+
+
 RULES = [
+    Rule("The driver restarts", is_lease_released_without_driver),
+    Rule("The driver stops during a call", is_error_of_interrupted_call),
+    Rule("An attempt fails because a cached object is outdated", is_error_of_outdated_cache),
+    Rule("The Secret for an expansion or modification is missing", is_progress_without_secret),
     Rule("You lower the size or remove the class while the Secret is missing", is_request_withdrawn_before_first_call),
     Rule("An attach succeeds right after a failure", is_error_of_attached_volume),
     Rule("A PVC is deleted before its restore succeeds", is_restore_finalizer),

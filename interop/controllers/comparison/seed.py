@@ -2,24 +2,27 @@
 
 A round is a batch of concurrent actions. In the first rounds nothing fails, and everything is compared. The later
 rounds inject failures (see incidents.py). After those rounds, only the objects and the storage are compared, because
-the requests and events depend on the number and order of retries.
+the requests and events depend on the number and order of retries. In all rounds, the test also compares the errors and
+conditions that each status has shown on the way (see signs.py).
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
+from signal import Signals
 
 from controllers.api import ApiError
 from controllers.comparison.deployment import Traits, choose_flags
 from controllers.comparison.differences import Difference, Record, compare
-from controllers.comparison.incidents import IncidentRound, incident_rounds
+from controllers.comparison.incidents import DRIVER_RESTART, IncidentRound, incident_rounds
 from controllers.comparison.mirror import Mirror
 from controllers.comparison.record import Recorder
 from controllers.comparison.rules import explain
 from controllers.comparison.side import Side
+from controllers.comparison.signs import SIGNS, SLOW_RETRY, UNREACHABLE, cause_of, is_failure
 from controllers.comparison.workload import Action, Goal, Workload
 from harness.runner import ComparisonResult
 
@@ -70,6 +73,7 @@ class Comparison:
         # is added even if only our controllers or only the upstream sidecars did not finish. The test does not compare
         # the objects of these operations.
         self._unfinished: set[str] = set()
+        self._has_restarted_drivers = False
 
     def run(self, only_incidents: bool) -> Result:
         workloads = [Workload(self.result.seed, self.traits, side) for side in self.sides]
@@ -83,13 +87,13 @@ class Comparison:
                 ordinary_rounds = [] if only_incidents else [workload.rounds() for workload in workloads]
                 for number, actions in enumerate(zip(*ordinary_rounds, strict=True), 1):
                     self._run_round(number, actions)
-                    self._compare(number)
+                    self._compare(number, Recorder.record, lambda _: True)
                 has_capacity = self.traits.has_topology and "--enable-capacity" in self.flags["provisioner"]
                 plans = [incident_rounds(self.result.seed, self.traits, side, has_capacity) for side in self.sides]
                 for rounds in zip(*plans, strict=True):
                     number += 1
                     self._run_incidents(number, rounds)
-                    self._compare(number)
+                    self._compare(number, Recorder.record, self._counts_after_incidents)
             except (Stuck, ApiError) as error:
                 self.result.problems.append(str(error))
         return self.result
@@ -125,23 +129,45 @@ class Comparison:
         """
         self._run_round(number, [[incident.prepare() for incident in own.incidents] for own in rounds])
         self._run_round(number, [[incident.fail() for incident in own.incidents] for own in rounds])
+        self._descriptions |= {incident.name: incident.description for incident in rounds[0].incidents}
+        # So far, both sides have had the same failures. This also waits until both have written their errors.
+        names = [incident.name for incident in rounds[0].incidents]
+        self._compare(
+            number,
+            Recorder.record_signs,
+            lambda difference: self._incident_of(difference) in names and is_failure(difference.path[-1]),
+        )
         for own in rounds:
             for incident in own.incidents:
                 incident.interfere()
         time.sleep(NOTICE_TIME)
-        for side, own in zip(self.sides, rounds, strict=True):
-            if own.restart:
-                side.restart(self.flags, own.restart)
+        if rounds[0].restart == DRIVER_RESTART:
+            self._restart_drivers()
+        elif rounds[0].restart:
+            for side in self.sides:
+                side.restart(self.flags, Signals[rounds[0].restart])
         upstream_goals, our_goals = ([incident.recover() for incident in own.incidents] for own in rounds)
         self._wait_for_recovery(upstream_goals, our_goals)
         for incident, *goals in zip(rounds[0].incidents, upstream_goals, our_goals, strict=True):
             finishers = [side.title for side, goal in zip(self.sides, goals, strict=True) if goal.is_reached()]
             self.result.incidents.append((incident.description, finishers))
-            self._descriptions[incident.name] = incident.description
             if len(finishers) < len(self.sides):
                 self._unfinished.add(incident.name)
             if finishers == ["upstream"]:
                 self.result.problems.append(f"in round {number}, only upstream can {goals[0].text}")
+
+    def _restart_drivers(self) -> None:
+        """Stops both drivers, and starts them again. They are first unreachable, and then not ready."""
+        self._has_restarted_drivers = True
+        for side in self.sides:
+            side.driver.stop()
+        time.sleep(NOTICE_TIME)
+        for side in self.sides:
+            side.set_driver_ready(False)
+            side.driver.start()
+        time.sleep(NOTICE_TIME)
+        for side in self.sides:
+            side.set_driver_ready(True)
 
     def _wait_for_recovery(self, upstream_goals: list[Goal], our_goals: list[Goal]) -> None:
         """Waits for the operations to finish, after the test has stopped making them fail.
@@ -165,22 +191,37 @@ class Comparison:
     def _differences(self, upstream: Record, ours: Record) -> list[Difference]:
         """Returns the differences between the run with the upstream sidecars and the run with our controllers.
 
-        After the first injected failure, this skips CSI requests and Kubernetes events, because they depend on the
-        number and order of retries. It also skips the objects of each operation that one or both runs did not finish.
+        After the first injected failure, this skips CSI requests, because they depend on the number and order of
+        retries.
         """
-        if not self.result.incidents:
-            return list(compare(upstream, ours))
-        differences: list[Difference] = []
-        for difference in compare(Record({}, upstream.objects), Record({}, ours.objects)):
-            name = next((name for name in self._descriptions if name in f"{difference.name} {difference.path}"), "")
-            if difference.kind != "Event" and name not in self._unfinished:
-                differences.append(replace(difference, incident=self._descriptions.get(name, "")))
-        return differences
+        if self._descriptions:
+            upstream, ours = Record({}, upstream.objects), Record({}, ours.objects)
+        # A restart of the driver also affects the objects that belong to no incident, such as Leases.
+        default = DRIVER_RESTART if self._has_restarted_drivers else ""
+        return [
+            replace(difference, incident=self._descriptions.get(self._incident_of(difference), default))
+            for difference in compare(upstream, ours)
+        ]
 
-    def _compare(self, number: int) -> None:
+    def _incident_of(self, difference: Difference) -> str:
+        return next((name for name in self._descriptions if name in f"{difference.name} {difference.path}"), "")
+
+    def _counts_after_incidents(self, difference: Difference) -> bool:
+        """Returns false for a difference that depends on the timing of retries, or on an unfinished operation."""
+        if difference.kind == SIGNS:
+            sign = difference.path[-1]
+            if sign == SLOW_RETRY or cause_of(sign) == UNREACHABLE:
+                return True
+            # A retry may or may not meet a deleted class, or be cut off by a restart. Failures were compared before
+            # the user's change.
+            if is_failure(sign):
+                return False
+        return difference.kind != "Event" and self._incident_of(difference) not in self._unfinished
+
+    def _compare(self, number: int, record: Callable[[Recorder], Record], counts: Callable[[Difference], bool]) -> None:
         """Compares our controllers with the upstream sidecars, and adds each new problem to `self.result`.
 
-        A problem is a difference in the CSI requests or objects that rules.py does not list as intended.
+        A problem is a difference between the two records that `counts` accepts, and rules.py does not list as intended.
 
         The method first waits until the requests and objects stop changing. For example, a controller can still emit an
         event after the PVC is bound.
@@ -189,10 +230,11 @@ class Comparison:
         changed, deadline = 0.0, time.monotonic() + ROUND_LIMIT
         while True:
             self._check_processes()
-            previous, records = records, [recorder.record() for recorder in self._recorders]
+            previous, records = records, [record(recorder) for recorder in self._recorders]
             now = time.monotonic()
             changed = changed if records == previous else now
-            found = [(difference, explain(difference, self.traits)) for difference in self._differences(*records)]
+            differences = filter(counts, self._differences(*records))
+            found = [(difference, explain(difference, self.traits)) for difference in differences]
             new: list[Difference] = [
                 difference for difference, row in found if not row and str(difference) not in self._reported
             ]
@@ -209,7 +251,7 @@ class Comparison:
         self._reported.update(map(str, new))
         self.result.problems += [f"after round {number}: {difference}" for difference in new]
         self.result.rows.update(row for _, row in found if row)
-        self.result.calls = {method: len(requests) for method, requests in records[1].calls.items()}
+        self.result.calls |= {method: len(requests) for method, requests in records[1].calls.items()}
 
     def _check_processes(self) -> None:
         self.mirror.check()

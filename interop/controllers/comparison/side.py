@@ -13,10 +13,14 @@ from controllers.comparison.deployment import Traits
 from controllers.comparison.failures import FailureInjector
 from controllers.comparison.mirror import Mirror
 from controllers.sidecars import Pod
+from harness.build import OLD_SIDECARS
 from harness.cluster import WORK
+from harness.processes import BUILT
 
 # These flags speed up the test: they raise the sidecars' API rate limit, and shorten the pauses between retries.
 COMMON_FLAGS = ["--kube-api-qps=500", "--kube-api-burst=500", "--retry-interval-start=200ms", "--retry-interval-max=2s"]
+# The shortest default of the four sidecars. With a shorter timeout, calls would time out by chance on a busy machine.
+COMMON_FLAGS += ["--timeout=10s"]
 UNITS = {"": 1} | {unit: 1000 ** (power + 1) for power, unit in enumerate("kMGT")}
 UNITS |= {f"{unit}i": 1024 ** (power + 1) for power, unit in enumerate("KMGT")}
 
@@ -49,7 +53,12 @@ class Side:
         }
         self.driver.start()
         for role, own in flags.items():
-            self.pod.sidecar(role, *own, *COMMON_FLAGS, upstream=self.is_upstream)
+            directory = OLD_SIDECARS if role == "resizer" and self.storage.traits.has_old_resizer else BUILT
+            self.pod.sidecar(role, *COMMON_FLAGS, *own, upstream=self.is_upstream, directory=directory)
+
+    def set_driver_ready(self, is_ready: bool) -> None:
+        self.injector.is_starting = not is_ready
+        self.driver.is_ready = is_ready
 
     def restart(self, flags: dict[str, list[str]], signal: Signals) -> None:
         """Ends the sidecars with a signal, and starts new sidecars with the same host name."""

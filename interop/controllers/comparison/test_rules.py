@@ -6,7 +6,9 @@ import pytest
 
 from controllers.comparison.deployment import Traits
 from controllers.comparison.differences import Record, compare
+from controllers.comparison.failures import INJECTED_MESSAGE
 from controllers.comparison.rules import RULES, explain
+from controllers.comparison.signs import SIGNS, cause_of, signs_of
 from harness.processes import INTEROP
 
 CLONING = "provisioner.storage.kubernetes.io/cloning-protection"
@@ -40,3 +42,22 @@ def test_the_rule_for_clones_hides_no_other_finalizer():
     assert unexplained(pvc("a", CLONING), pvc("a")) == []
     assert unexplained(pvc("a", "b", CLONING), pvc("a")) == [("data", "metadata.finalizers")]
     assert unexplained(pvc("a"), pvc("a", CLONING)) == [("data", "metadata.finalizers")]
+
+
+@pytest.mark.parametrize(
+    ("upstream", "ours", "expected"),
+    [
+        ("context deadline exceeded", "DEADLINE_EXCEEDED: timed out after 10s", []),
+        ("context deadline exceeded", "DEADLINE_EXCEEDED: no response within 10s", ["other cause", "timeout"]),
+        (None, "UNAVAILABLE: no socket at /csi.sock", ["unreachable driver"]),
+        ("error reading from server: EOF", None, []),
+        (INJECTED_MESSAGE, None, ["injected error"]),
+        (None, INJECTED_MESSAGE, ["injected error"]),
+    ],
+)
+def test_an_error_in_a_status_is_compared_by_its_cause(upstream, ours, expected):
+    def content(message):
+        signs = signs_of("VolumeSnapshotContent", {"status": {"error": {"message": message}} if message else {}})
+        return Record({}, {(SIGNS, ""): {"content": dict.fromkeys(signs, True)}})
+
+    assert [cause_of(path) for _, path in unexplained(content(upstream), content(ours))] == expected

@@ -12,6 +12,7 @@ from controllers.api import Json
 from controllers.comparison import classes
 from controllers.comparison.deployment import GIB, RACK, REGION, ZONE, Traits
 from controllers.comparison.side import Side
+from controllers.comparison.signs import awaits_kubelet
 
 PVC, PV = "PersistentVolumeClaim", "PersistentVolume"
 ROUNDS = 6
@@ -246,7 +247,7 @@ class Workload:
         side.patch(PVC, volume.name, {"spec": {"resources": {"requests": {"storage": str(size)}}}})
         goal = f"expand {volume.name} to {size}"
         if self.traits.expands_on_node:
-            yield self._until(goal, PVC, volume.name, "status.allocatedResourceStatuses.storage", "NodeResizePending")
+            yield Goal(goal, lambda: awaits_kubelet(side.get(PVC, volume.name, "status")))
             yield Goal(f"{goal}: the PV", lambda: side.size(PV, volume.pv, "spec.capacity") >= size)
             side.save_state(PVC, volume.name, f"before the kubelet expands it to {size}")
             side.save_state(PV, volume.pv, f"before the kubelet expands it to {size}")
