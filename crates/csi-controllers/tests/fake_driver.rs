@@ -37,8 +37,8 @@ pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 pub(crate) struct FakeDriver {
     state: Arc<Mutex<FakeDriverState>>,
     pub(crate) readiness: ReadinessHandle,
-    /// Whether the fake driver processes the calls that create, attach or expand a volume, or
-    /// create a group snapshot. A test sets the value to false to make these calls hang.
+    /// Whether the fake driver processes the calls that create, attach, expand or modify a volume,
+    /// or create a snapshot. A test sets the value to false to make these calls hang.
     are_calls_allowed: watch::Sender<bool>,
     ledger: FaultLedger,
 }
