@@ -37,6 +37,9 @@ NOTICE_TIME = 3
 # How many seconds the test waits for the controllers to recover from an injected failure. This includes the time that a
 # restarted controller may have to wait until the previous leader's Lease expires.
 RECOVERY_LIMIT = 60
+# The limit for an operation that only the upstream sidecars have finished, which fails the seed. All seeds share the
+# single worker of Kubernetes' PV binder, which can fall behind by over a minute on a busy machine.
+LAST_RECOVERY_LIMIT = 240
 # How often an upstream sidecar is allowed to restart before the test fails. Restarts happen on a busy machine, because
 # the sidecar exits if GetPluginInfo takes over a second.
 UPSTREAM_RESTARTS = 5
@@ -173,16 +176,18 @@ class Comparison:
         """Waits for the operations to finish, after the test has stopped making them fail.
 
         Each goal is the expected result of one operation, such as a bound PVC. Our controllers get up to
-        `RECOVERY_LIMIT` seconds. If only upstream goals remain, the wait ends once `SETTLE_TIME` seconds have passed in
-        total, because the test does not require the upstream sidecars to recover.
+        `RECOVERY_LIMIT` seconds, or `LAST_RECOVERY_LIMIT` seconds while they are behind the upstream sidecars. If only
+        upstream goals remain, the wait ends once `SETTLE_TIME` seconds have passed in total, because the test does not
+        require the upstream sidecars to recover.
         """
-        start = time.monotonic()
-        while time.monotonic() < start + RECOVERY_LIMIT:
+        start, is_behind = time.monotonic(), False
+        while time.monotonic() < start + (LAST_RECOVERY_LIMIT if is_behind else RECOVERY_LIMIT):
             time.sleep(0.2)
             self._check_processes()
             upstream_open, ours_open = (
-                [goal for goal in goals if not goal.is_reached()] for goals in (upstream_goals, our_goals)
+                {goal.text for goal in goals if not goal.is_reached()} for goals in (upstream_goals, our_goals)
             )
+            is_behind = bool(ours_open - upstream_open)
             # Wait at least `NOTICE_TIME` seconds, because an operation can look finished while a retry is pending. For
             # example, a retry of CreateVolume can still create a disk after the PVC has been deleted.
             if not ours_open and time.monotonic() > start + (SETTLE_TIME if upstream_open else NOTICE_TIME):
