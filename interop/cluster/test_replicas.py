@@ -1,9 +1,12 @@
 """Replicas that share the work, of `csi-identity agent` and of the sidecars of Kubernetes."""
 
+import os
+import signal
 import time
 
 import pytest
 
+from harness import cluster
 from harness.cluster import api, kubectl, until
 from harness.objects import LEASES, get, volume_of
 from harness.scripted import KUBECONFIG, SIDECARS, NetworkDriver
@@ -13,6 +16,37 @@ pytestmark = pytest.mark.usefixtures("add_ons")
 
 # How long volumes may have to wait for the next replica
 AFTER_CRASH, AFTER_STOP = 20, 2
+LONG_LEASE = "--leader-election-lease-duration=600s"
+# Like most charts, this pod sets neither POD_NAME nor POD_UID.
+ATTACHER_POD = """\
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: attacher}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: restarted-attacher}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-admin}
+subjects: [{kind: ServiceAccount, name: attacher, namespace: default}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: attacher}
+spec:
+  $SETTING
+  serviceAccountName: attacher
+  containers:
+    - name: driver
+      image: example.org/scripted-driver:1
+      args: [--network, --dir=/csi]
+      volumeMounts: [{name: socket, mountPath: /csi}]
+    - name: attacher
+      image: csi-attacher:ours
+      args: [--csi-address=/csi/csi.sock, --leader-election, $LONG_LEASE]
+      securityContext: {readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+      volumeMounts: [{name: socket, mountPath: /csi}]
+  volumes: [{name: socket, emptyDir: {}}]
+""".replace("$LONG_LEASE", LONG_LEASE)
 
 
 class Replica(NetworkDriver):
@@ -94,6 +128,24 @@ def test_a_driver_with_shared_volumes_takes_leases_without_a_flag():
     use("shared")
     driver.stop()
     assert leaders() == {"none"}
+
+
+@pytest.mark.parametrize("setting", ["hostNetwork: false", "hostNetwork: true", "shareProcessNamespace: true"])
+def test_a_killed_container_leads_again_without_waiting_for_its_lease(setting):
+    def leading_processes() -> list[str]:
+        annotations = [lease["metadata"].get("annotations", {}) for lease in api(LEASES)["items"]]
+        return [found[key].split()[0] for found in annotations if (key := "csi-identity/renewed-by") in found]
+
+    assert not api(LEASES)["items"]
+    manifest = ATTACHER_POD.replace("$SETTING", setting)
+    cluster.import_images(manifest)
+    kubectl("apply -f -", input=manifest)
+    [first] = until("the pod leads", leading_processes, 90)
+    os.kill(int(cluster.output(["pgrep", "--full", "--", LONG_LEASE])), signal.SIGKILL)
+    until("the restarted container leads", lambda: set(leading_processes()) - {first}, 90)
+    assert [lease["spec"]["leaseTransitions"] for lease in api(LEASES)["items"]] == [0]
+    kubectl("delete pod attacher --timeout=60s")
+    kubectl("delete --ignore-not-found -f -", input=manifest)
 
 
 def use(claim: str) -> None:

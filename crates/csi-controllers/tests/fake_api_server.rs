@@ -16,7 +16,7 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use axum::middleware::map_request_with_state;
+use axum::middleware::{map_request_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use csi_controllers::test_support::{self, Dialer};
 use futures_util::{StreamExt, stream};
@@ -177,7 +177,19 @@ impl FakeApiServer {
 
     /// Returns a function that connects to this server in memory.
     pub(crate) fn dialer(&self) -> Dialer {
-        let service = TowerToHyperService::new(self.router());
+        Self::dialer_for(self.router())
+    }
+
+    /// Returns a dialer whose requests take effect at once, but get their response after `delay`.
+    pub(crate) fn slow_dialer(&self, delay: Duration) -> Dialer {
+        Self::dialer_for(self.router().layer(map_response(move |response: Response| async move {
+            sleep(delay).await;
+            response
+        })))
+    }
+
+    fn dialer_for(router: Router) -> Dialer {
+        let service = TowerToHyperService::new(router);
         Arc::new(move || {
             let (client, server) = duplex(1 << 16);
             tokio::spawn(

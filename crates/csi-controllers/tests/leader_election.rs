@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::FakeDriver;
 use crate::running_controllers::RunningControllers;
-use crate::{TEST_TIMEOUT, TestCluster, eventually, shared_volumes};
+use crate::{TEST_TIMEOUT, TestCluster, eventually, hold_clock, shared_volumes};
 
 /// The flag that makes the replicas renew the Lease, or try to acquire it, every 200 ms.
 const FAST_RETRY_FLAG: &str = "--leader-election-retry-period=200ms";
@@ -274,6 +274,78 @@ async fn a_former_leader_does_not_remove_the_finalizer_from_the_source_of_its_un
     let finalizers = first.pvc("source")["metadata"]["finalizers"].to_string();
     assert!(finalizers.contains("cloning-protection"), "{finalizers}");
     tokio::join!(leader.stop(), standby.stop());
+}
+
+/// Returns the identity of the process that has last renewed the Lease.
+fn leading_process(cluster: &TestCluster) -> String {
+    let renewed_by = lease(cluster)["metadata"]["annotations"]["csi-identity/renewed-by"].take();
+    renewed_by.as_str().unwrap().split_once(" on ").unwrap().0.to_owned()
+}
+
+/// Waits until a crashed replica's lock is free. A child process of another test has a copy of the
+/// socket until that process has started its command.
+async fn wait_until_unlocked(pod_name: &str) {
+    let _clock = hold_clock();
+    let start = std::time::Instant::now();
+    let name = format!("@csi-identity/{pod_name}/");
+    while String::from_utf8_lossy(&std::fs::read("/proc/net/unix").unwrap()).contains(&name) {
+        assert!(start.elapsed() < TEST_TIMEOUT, "{name} is still bound");
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_process_leads_at_once_only_if_the_leader_of_the_same_pod_has_crashed() {
+    for (has_crashed, uid, leads) in [(true, "a", true), (true, "b", false), (false, "a", false)] {
+        let [mut first, mut second] =
+            start_two_replicas("--leader-election-lease-duration=137s").await;
+        // All tests on this machine share one network namespace.
+        let pod_name = format!("controller-{:x}", fastrand::u64(..));
+        for (replica, uid) in [(&mut first, "a"), (&mut second, uid)] {
+            replica.options.pod_name = Some(pod_name.clone());
+            replica.options.pod_uid = Some(uid.to_owned());
+        }
+        let leader = run_replica(&first, &first).await;
+        let first_process = leading_process(&first);
+        if has_crashed {
+            leader.abort();
+            wait_until_unlocked(&pod_name).await;
+        }
+        second.run_controllers();
+        if leads {
+            provision(&first, "data").await;
+        } else {
+            eventually("the replica polls the Lease", || first.api.request_count("GET leases") > 9)
+                .await;
+        }
+        assert_eq!(leading_process(&first) != first_process, leads, "{has_crashed} {uid}");
+        assert_eq!(lease(&first)["spec"]["leaseTransitions"], 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_keeps_working_while_each_request_takes_less_than_half_of_the_renew_deadline() {
+    for (delay, retry_period) in [(3000, 3), (4900, 3), (4900, 8)] {
+        let flags = format!("--leader-election-retry-period={retry_period}s");
+        let [mut replica, _] = start_two_replicas(&flags).await;
+        replica.dialer = replica.api.slow_dialer(Duration::from_millis(delay));
+        run_replica(&replica, &replica).await;
+        wait_for_renewals(&replica).await;
+        provision(&replica, "data").await;
+        // A replica that has lost its Lease reads the Lease again.
+        assert_eq!(replica.api.request_count("GET leases"), 1, "{delay} {retry_period}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_response_does_not_extend_the_renew_deadline() {
+    let [mut replica, _] = start_two_replicas(FAST_RETRY_FLAG).await;
+    replica.dialer = replica.api.slow_dialer(Duration::from_secs(4));
+    run_replica(&replica, &replica).await;
+    replica.api.hang_request("PUT disk-acme-io");
+    let written_at = Instant::now();
+    eventually("the replica competes again", || replica.api.request_count("GET leases") > 1).await;
+    assert_eq!(written_at.elapsed().as_secs_f64().round(), 10.0);
 }
 
 #[tokio::test]

@@ -10,10 +10,13 @@
 //! process therefore never work at the same time, unless they have the same host name. No existing
 //! crate is used, because the election must not depend on synchronized clocks.
 //!
+//! A restarted container does not wait, if [`restart_lock`] proves that the holder has ended.
+//!
 //! When the process stops, it releases its Leases only if its driver calls finish within 10 s.
 //! Otherwise the other replicas wait for the Leases to expire.
 
 mod election;
+mod restart_lock;
 
 use std::time::Duration;
 use std::{env, fs};
@@ -21,9 +24,10 @@ use std::{env, fs};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Client, ResourceExt};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use self::election::{ElectionState, LeaseAction, holder_of};
+use self::restart_lock::RestartLock;
 use crate::api::error::ReconcileError;
 use crate::api::objects::Api;
 use crate::api::well_known_names::sanitize_name;
@@ -50,6 +54,9 @@ pub(crate) struct LeaseCandidate<'a> {
     last_renewal: Instant,
     /// The holder of the Lease when the Lease was last read.
     holder: Option<String>,
+    /// The response to the last renewal, which saves the next renewal a read request.
+    renewed_lease: Option<Lease>,
+    restart_lock: Option<RestartLock>,
 }
 
 /// Returns a unique [identity](crate::api::lease_holder) for this process: the name of its pod, and
@@ -94,6 +101,8 @@ impl<'a> LeaseCandidate<'a> {
             election,
             last_renewal: Instant::now(),
             holder: None,
+            renewed_lease: None,
+            restart_lock: None,
         }
     }
 
@@ -104,7 +113,10 @@ impl<'a> LeaseCandidate<'a> {
     /// again, or when another replica is the leader.
     pub(crate) async fn acquire(&mut self, lease: &str, set_stuck: impl Fn(Option<&str>)) {
         let lease = sanitize_name(lease);
-        self.name.clone_from(&lease);
+        if self.name != lease {
+            self.name.clone_from(&lease);
+            self.take_restart_lock();
+        }
         let mut last_logged = None;
         let mut failing_since = None;
         loop {
@@ -156,18 +168,26 @@ impl<'a> LeaseCandidate<'a> {
     /// Notifies `handover_wanted` when this replica should release the Lease. That is the case if
     /// its driver is not ready, and either another replica has requested the Lease or the driver
     /// has not been ready for a long time.
+    ///
+    /// The renew deadline counts from the start of the last successful write, because other
+    /// replicas may have seen that write at once. So each write can take half of the deadline.
+    /// client-go starts its deadline later, and can therefore still lead after its Lease has expired.
     pub(crate) async fn keep_renewing(&mut self, handover_wanted: &Notify) {
         let deadline = self.config.leader_election_renew_deadline;
         let default_interval = RENEW_INTERVAL.min(deadline / 3);
         let interval = self.config.leader_election_retry_period.unwrap_or(default_interval);
-        let mut delay = interval;
+        let interval = interval.min(deadline / 2);
+        let mut next_attempt = self.last_renewal + interval;
         loop {
             let result = timeout_at(self.last_renewal + deadline, async {
-                sleep(delay).await;
-                self.read_and_update_lease().await
+                sleep_until(next_attempt).await;
+                self.renew_lease().await
             });
             let result = result.await;
-            delay = if matches!(result, Ok(Err(_))) { interval / 3 } else { interval };
+            next_attempt = match result {
+                Ok(Err(_)) => Instant::now() + interval / 3,
+                _ => self.last_renewal + interval,
+            };
             let lease = &self.name;
             let holder = &self.holder;
             match result {
@@ -224,10 +244,38 @@ impl<'a> LeaseCandidate<'a> {
         Ok(())
     }
 
-    /// Reads the Lease, and then acquires it, renews it or requests it from the leader, if the
-    /// election rules allow that. Returns the action that was taken.
+    /// Tries to take the [`RestartLock`] for the current Lease.
+    fn take_restart_lock(&mut self) {
+        let lock = RestartLock::acquire(&self.name, self.config);
+        if let Err(error) = &lock {
+            tracing::info!(
+                lease = self.name,
+                "cannot take the pod's lock, so a restart has to wait for the Lease: {error}"
+            );
+        }
+        self.restart_lock = lock.ok();
+        self.election.restart_key = self.restart_lock.as_ref().map(|lock| lock.key.clone());
+    }
+
+    /// Renews the Lease. Reads the Lease only after a failure, or if another client has changed it.
+    async fn renew_lease(&mut self) -> Result<LeaseAction, ReconcileError> {
+        if let Some(lease) = self.renewed_lease.take() {
+            match self.update_lease(lease).await {
+                Err(ReconcileError::Conflict) => {}
+                result => return result,
+            }
+        }
+        self.read_and_update_lease().await
+    }
+
     async fn read_and_update_lease(&mut self) -> Result<LeaseAction, ReconcileError> {
-        let mut lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
+        let lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
+        self.update_lease(lease).await
+    }
+
+    /// Acquires the Lease, renews it or requests it from the leader, if the election rules allow
+    /// that. Returns the action that was taken.
+    async fn update_lease(&mut self, mut lease: Lease) -> Result<LeaseAction, ReconcileError> {
         lease.metadata.name = Some(self.name.clone());
         self.holder = Some(holder_of(&lease).to_owned());
         let now = Instant::now();
@@ -237,7 +285,7 @@ impl<'a> LeaseCandidate<'a> {
             LeaseAction::RequestHandover => _ = self.write_lease(&lease).await?,
             LeaseAction::Hold | LeaseAction::HandOver => {
                 lease.labels_mut().extend(self.config.leader_election_labels.iter().cloned());
-                self.write_lease(&lease).await?;
+                self.renewed_lease = Some(self.write_lease(&lease).await?);
                 self.last_renewal = now;
             }
         }

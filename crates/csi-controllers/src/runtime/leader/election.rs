@@ -6,7 +6,8 @@
 //!   the Lease has not changed for its whole duration. Then the Lease is free.
 //! - **Free**: the replica takes the Lease. If its driver is not ready, or if its controller was
 //!   stuck, the replica first waits for one lease duration, so that other replicas come first.
-//! - **Held by this replica**: the replica renews the Lease.
+//! - **Held by this replica**: the replica renews the Lease. That includes a Lease whose holder was
+//!   an [earlier process of this pod](super::restart_lock).
 //!
 //! A holder whose driver is not ready says so in an annotation. A replica with a ready driver then
 //! names itself as the successor in a second annotation, and the holder hands the Lease over.
@@ -21,6 +22,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use tokio::time::Instant;
 
+use super::restart_lock::restart_proof;
 use crate::api::lease_holder::{RENEWED_BY_ANNOTATION, holding_process, renewed_by_value};
 
 /// The Lease annotation in which the leader writes its identity while its driver is not ready. This
@@ -30,6 +32,8 @@ const HOLDER_NOT_READY_ANNOTATION: &str = "csi-identity/holder-not-ready";
 /// The Lease annotation in which a replica with a ready driver requests the Lease from a leader
 /// whose driver is not ready.
 const SUCCESSOR_ANNOTATION: &str = "csi-identity/successor";
+/// The Lease annotation with the holder's [`restart_proof`].
+const RESTART_PROOF_ANNOTATION: &str = "csi-identity/restart-proof";
 
 /// How long a leader whose driver is not ready keeps the Lease, as a multiple of the lease
 /// duration. After this time, the leader releases the Lease even if no other replica has requested
@@ -44,6 +48,11 @@ const MAX_LEASE_DURATIONS_WHILE_NOT_READY: u32 = 4;
 pub(super) struct ElectionState {
     /// The identity of this replica in the Lease's annotations, which is unique for each process.
     pub(super) identity: String,
+    /// The key that this process has [locked](super::restart_lock), if any.
+    pub(super) restart_key: Option<String>,
+    /// Whether this process has seen itself as the holder. No later holder can be its predecessor,
+    /// even if a cloned node runs the same pod and therefore has the same key.
+    has_led: bool,
     /// The name that this replica writes into `holderIdentity`.
     host_name: String,
     /// The lease duration that this replica writes to the Lease.
@@ -86,6 +95,8 @@ impl ElectionState {
     pub(super) fn new(identity: String, host_name: String, duration: Duration) -> Self {
         Self {
             identity,
+            restart_key: None,
+            has_led: false,
             host_name,
             duration,
             observed_renewal: None,
@@ -126,7 +137,9 @@ impl ElectionState {
         } else {
             unchanged_for.checked_sub(holder_duration)
         };
-        let is_ours = holder == self.identity && !self.has_resigned;
+        self.has_led |= holder == self.identity;
+        let is_ours =
+            (holder == self.identity || self.is_held_by_predecessor(lease)) && !self.has_resigned;
         if is_ours && !is_ready {
             self.not_ready_since.get_or_insert(now);
         } else {
@@ -169,6 +182,13 @@ impl ElectionState {
         action
     }
 
+    /// Returns whether the holder is an earlier process of this pod, which has ended.
+    fn is_held_by_predecessor(&self, lease: &Lease) -> bool {
+        let Some(key) = &self.restart_key else { return false };
+        let proof = lease.annotations().get(RESTART_PROOF_ANNOTATION);
+        !self.has_led && proof == Some(&restart_proof(key, holder_of(lease)))
+    }
+
     /// Modifies `lease` so that it shows a renewal by this replica. `was_ours` says whether this
     /// replica has held the Lease before.
     fn write_renewal(&self, lease: &mut Lease, was_ours: bool) {
@@ -179,6 +199,10 @@ impl ElectionState {
             RENEWED_BY_ANNOTATION.to_owned(),
             renewed_by_value(&self.identity, &self.host_name, now),
         );
+        if let Some(key) = &self.restart_key {
+            let proof = restart_proof(key, &self.identity);
+            lease.annotations_mut().insert(RESTART_PROOF_ANNOTATION.to_owned(), proof);
+        }
         let spec = lease.spec.get_or_insert_default();
         spec.renew_time = Some(MicroTime(now));
         spec.lease_duration_seconds = self.duration.as_millis().div_ceil(1000).try_into().ok();
@@ -195,6 +219,7 @@ impl ElectionState {
     pub(super) fn release(&self, lease: &mut Lease) -> bool {
         let was_holder = holder_of(lease) == self.identity;
         lease.annotations_mut().remove(RENEWED_BY_ANNOTATION);
+        lease.annotations_mut().remove(RESTART_PROOF_ANNOTATION);
         let spec = lease.spec.get_or_insert_default();
         spec.lease_duration_seconds = Some(1);
         spec.renew_time = Some(MicroTime(Timestamp::now()));
@@ -339,6 +364,40 @@ mod tests {
         assert_eq!(first.decide(&mut lease.clone(), false, now + Duration::from_secs(15)), Hold);
         assert_eq!(second.decide(lease, true, now), Hold);
         assert!(lease.annotations().keys().eq([RENEWED_BY_ANNOTATION]));
+    }
+
+    fn replica_with_key(name: &str, key: &str) -> ElectionState {
+        ElectionState { restart_key: Some(key.to_owned()), ..new_replica(name) }
+    }
+
+    #[test]
+    fn only_a_new_process_with_the_key_of_the_holder_continues_at_once() {
+        let now = Instant::now();
+        let lease = &mut Lease::default();
+        let mut first = replica_with_key("first", "pod");
+        assert_eq!([first.decide(lease, true, now), first.decide(lease, true, now)], [Hold, Hold]);
+        assert_eq!(new_replica("second").decide(lease, true, now), Wait);
+        assert_eq!(replica_with_key("second", "other").decide(lease, true, now), Wait);
+        assert_eq!(replica_with_key("second", "pod").decide(lease, true, now), Hold);
+        assert_eq!(first.decide(lease, true, now), Wait);
+    }
+
+    #[test]
+    fn a_restart_proof_is_void_after_an_older_release_or_an_upstream_sidecar_has_taken_the_lease() {
+        let now = Instant::now();
+        let takeovers: [fn(&mut Lease); 2] = [
+            |lease| new_replica("older").write_renewal(lease, false),
+            |lease| {
+                lease.spec.as_mut().unwrap().renew_time = Some(MicroTime(Timestamp::UNIX_EPOCH))
+            },
+        ];
+        for take_over in takeovers {
+            let lease = &mut Lease::default();
+            assert_eq!(replica_with_key("first", "pod").decide(lease, true, now), Hold);
+            take_over(lease);
+            assert!(lease.annotations().contains_key(RESTART_PROOF_ANNOTATION));
+            assert_eq!(replica_with_key("second", "pod").decide(lease, true, now), Wait);
+        }
     }
 
     #[test]
