@@ -83,7 +83,8 @@
 //! - the namespaces in the CSIDriver's annotations `meta.helm.sh/release-namespace` and
 //!   `csi-identity/namespace`.
 //!
-//! If no namespace of the driver is found, the oldest Lease is used.
+//! If no namespace of the driver is found, the oldest Lease is used. An attacher's Lease without a
+//! holder is left out if the CSIDriver has `attachRequired: false`.
 //!
 //! # Nodes
 //!
@@ -145,7 +146,7 @@ use csi_identity::PluginName;
 use kube::Client;
 use serde::{Deserialize, Serialize};
 
-use self::common_fields::PartialMetadata;
+use self::common_fields::{PartialMetadata, PartialObject};
 use self::driver_workloads::CandidateWorkloads;
 use self::leaders::ClusterLeases;
 pub use self::leaders::Leader;
@@ -274,8 +275,8 @@ pub async fn read(
 ///
 /// An optional field is `None` if its objects cannot be listed.
 struct ClusterState {
-    /// The metadata of each CSIDriver, by the driver's name.
-    csi_drivers: BTreeMap<String, PartialMetadata>,
+    /// Each CSIDriver, by the driver's name.
+    csi_drivers: BTreeMap<String, PartialCsiDriver>,
     classes: StorageClassesByName,
     nodes: Option<DriverNodes>,
     leases: Option<ClusterLeases>,
@@ -284,6 +285,14 @@ struct ClusterState {
     /// by the driver's name.
     health_reports: Option<BTreeMap<String, DriverHealthReports>>,
     workloads: CandidateWorkloads,
+}
+
+type PartialCsiDriver = PartialObject<CsiDriverSpec, ()>;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CsiDriverSpec {
+    attach_required: Option<bool>,
 }
 
 impl ClusterState {
@@ -347,7 +356,7 @@ impl ClusterState {
         is_requested_by_name: bool,
     ) -> Result<Driver, ReadError> {
         let csi_driver = self.csi_drivers.remove(name).unwrap_or_default();
-        let mut namespaces = annotated_namespaces(&csi_driver);
+        let mut namespaces = annotated_namespaces(&csi_driver.metadata);
         let storage_classes = self.storage_classes_of(name);
 
         let mut nodes = Vec::new();
@@ -364,7 +373,7 @@ impl ClusterState {
 
         let installation = self
             .workloads
-            .find_installation(reader, name, &csi_driver, all_drivers, &namespaces)
+            .find_installation(reader, name, &csi_driver.metadata, all_drivers, &namespaces)
             .await?;
         let mut workload_failures = Vec::new();
         for workload in &installation.workloads {
@@ -382,7 +391,12 @@ impl ClusterState {
             let running_node =
                 nodes.iter().find(|node| node.registered && node.state != NodeState::NodeDown);
             let node_name = running_node.map(|node| node.name.as_str());
-            leaders = Some(leases.find_leaders(reader, name, namespaces, node_name).await?);
+            let mut found = leases.find_leaders(reader, name, namespaces, node_name).await?;
+            if csi_driver.spec.attach_required == Some(false) {
+                // Nothing deletes the Lease of an attacher that a chart has removed.
+                found.retain(|leader| leader.controller != "attacher" || leader.holder.is_some());
+            }
+            leaders = Some(found);
         }
 
         let mut outages = None;
@@ -435,17 +449,13 @@ fn annotated_namespaces(csi_driver: &PartialMetadata) -> BTreeSet<String> {
     NAMESPACE_ANNOTATIONS.iter().filter_map(|key| annotations.get(*key)).cloned().collect()
 }
 
-/// Lists the CSIDrivers, and returns their metadata by name.
+/// Lists the CSIDrivers, and returns them by name.
 async fn read_csi_drivers(
     reader: &ClusterReader,
-) -> Result<BTreeMap<String, PartialMetadata>, ReadError> {
-    #[derive(Deserialize)]
-    struct PartialCsiDriver {
-        metadata: PartialMetadata,
-    }
+) -> Result<BTreeMap<String, PartialCsiDriver>, ReadError> {
     let mut csi_drivers = BTreeMap::new();
-    let add_driver = |PartialCsiDriver { metadata }| {
-        csi_drivers.insert(metadata.name.clone(), metadata);
+    let add_driver = |driver: PartialCsiDriver| {
+        csi_drivers.insert(driver.metadata.name.clone(), driver);
     };
     reader.for_each_object(ListRequest::new(STORAGE_API, "csidrivers"), add_driver).await?;
     Ok(csi_drivers)

@@ -438,6 +438,11 @@ async fn the_api_server_certificate_must_be_trusted_unexpired_and_issued_for_the
         ("expired", "ca", "", Some("expired")),
         ("expired", "expired", "", Some("expired")),
         ("client", "client", "", Some("is unusable")),
+        // These certificates are certificate authorities.
+        ("proxy", "proxy", "", None),
+        ("proxy", "ca", "", Some("is unusable")),
+        ("proxy", "proxy", "cluster.example", Some("is for another name")),
+        ("expired-proxy", "expired-proxy", "", Some("expired")),
     ] {
         let server = TlsServer::start(presented, HTTP2).await;
         let mut cluster = cluster_trusting(trusted);

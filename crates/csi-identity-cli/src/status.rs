@@ -9,7 +9,7 @@ mod text;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use csi_controllers::status::{self, Report};
@@ -17,6 +17,7 @@ use csi_identity::{PluginName, parse_duration};
 use serde::Serialize;
 
 use self::summary::DriverSummary;
+use crate::login;
 use crate::output::{OutputFormat, printable, write_json};
 
 /// Show the drivers in a cluster: versions, readiness, and what is stuck
@@ -39,7 +40,7 @@ pub(crate) struct StatusCommand {
     /// Use this context of the kubeconfig [default: the current context]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// Give up if a request or the login takes longer than this
+    /// Give up if a request, or a login without a terminal, takes longer than this
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
     timeout: Duration,
     /// Print the result in this format
@@ -73,6 +74,9 @@ impl StatusCommand {
             }
             (OutputFormat::Text, drivers) => text::write_table(out, drivers, unchecked)?,
         }
+        if matches!(self.output, OutputFormat::Text) {
+            text::write_lease_advice(out, &report.drivers, &self.kubectl_flags())?;
+        }
         let has_problems = drivers.iter().any(|summary| !summary.problems.is_empty());
         Ok(if has_problems { ExitCode::from(1) } else { ExitCode::SUCCESS })
     }
@@ -83,7 +87,12 @@ impl StatusCommand {
             csi_controllers::find_cluster(self.kubeconfig.as_deref(), self.context.as_deref())
                 .map_err(|error| anyhow!("{error}; check --kubeconfig and --context"))?;
         let server = format!("API server {}", config.cluster_url);
-        let client = csi_controllers::log_in(config, self.timeout).await.context(server.clone())?;
+        let start = Instant::now();
+        let client = login::log_in(config, self.timeout).await.map_err(|error| {
+            let has_timed_out = !login::is_interactive() && start.elapsed() >= self.timeout;
+            let advice = if has_timed_out { "; raise --timeout, or use a terminal" } else { "" };
+            anyhow!("{server}: {error}{advice}")
+        })?;
         status::read(client, self.driver.as_ref(), self.timeout).await.context(server)
     }
 

@@ -15,6 +15,7 @@ use crate::cli_process::{
     CliOutput, CliProcess, binary_path, isolated_command, poll_until_some, run_cli, temp_dir,
     wait_for,
 };
+use crate::login::PasswordPrompt;
 
 const KUBELET_ROOT: &str = "/var/lib/kubelet";
 const DRIVER_NAME: &str = "disk.acme.io";
@@ -306,6 +307,16 @@ fn doctor_command_reports_a_driver_that_the_csinode_does_not_list() {
         "",
         "The kubelet has not accepted disk.acme.io, although the driver responds correctly.",
     );
+}
+
+#[test]
+fn doctor_command_waits_for_a_slow_login_in_a_terminal_and_restores_the_echo_after_ctrl_c() {
+    let host = FakeHost::new(KUBELET_ROOT);
+    host.update_socket_lists();
+    let (prompt, doctor) = PasswordPrompt::start(&format!("doctor --root {}", host.path("")), 5);
+    doctor.signal(Signal::INT);
+    assert_eq!(doctor.wait().code, -Signal::INT.as_raw());
+    assert!(prompt.has_echo());
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn status_command_times_out_if_the_kubeconfig_exec_plugin_hangs() {
         HomeDirectory::new(&start_forbidding_server().url, login_plugin("exec /bin/sleep 600"))
             .start("status --timeout 100ms", &[])
             .wait();
-    output.assert_exit(2, &["login plugin /bin/sh: no response within 100ms"]);
+    output.assert_exit(2, &["login plugin /bin/sh: no response within 100ms; raise --timeout"]);
 }
 
 #[test]
@@ -137,6 +137,10 @@ fn kubeconfig_errors_show_the_cause_without_rust_type_names_and_without_secrets(
         (
             HomeDirectory::new(&closed_url, login_plugin("echo secret; exit 3")),
             "failed with exit status: 3",
+        ),
+        (
+            HomeDirectory::new(&closed_url, json!({"exec": {"interactiveMode": "Often"}})),
+            r#"cannot use the context "c": unknown variant `Often`"#,
         ),
         (broken, ".kube/config: invalid YAML or value in line 2"),
     ] {
@@ -199,4 +203,24 @@ fn a_kubeconfig_in_utf16_with_a_relative_token_file_path_is_accepted() {
         home.run_status(&[]).assert_exit(2, &["RBAC forbids all lists"]);
     }
     assert!(request_heads.try_recv().unwrap().contains("Bearer mine"));
+}
+
+#[test]
+fn incomplete_entries_of_other_contexts_are_ignored_and_the_last_value_of_a_key_counts() {
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
+    let home = HomeDirectory::new(&server, json!({"token": "shadowed"}));
+    let first = "
+current-context: old
+contexts: [{name: old, context: {namespace: team}}]
+users:
+- {name: old, user: {auth-provider: {name: gcp, config: null}, exec: {interactiveMode: Often}}}
+- {name: u, user: {token: outdated, token: mine}}
+current-context: c
+";
+    home.write("first", first);
+    let variables = [("KUBECONFIG", "first:.kube/config")];
+    home.run_status(&variables).assert_exit(2, &["RBAC forbids all lists"]);
+    assert!(request_heads.try_recv().unwrap().contains("Bearer mine"));
+    let output = home.start("status --context old", &variables).wait();
+    output.assert_exit(2, &[r#"no cluster in the context "old""#]);
 }

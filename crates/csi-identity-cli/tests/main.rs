@@ -13,6 +13,7 @@ mod docs;
 mod doctor;
 mod health;
 mod kubeconfig;
+mod login;
 mod readiness;
 mod registration;
 mod sidecars;

@@ -477,6 +477,52 @@ fn status_command_exits_with_1_for_a_lease_without_holder_unless_a_handover_is_i
 }
 
 #[test]
+fn status_command_ignores_the_leftover_lease_of_an_attacher_only_if_the_driver_needs_no_attaching()
+{
+    let attacher = "external-attacher-leader-disk-acme-io";
+    for (lease, attach_required, code) in [
+        (attacher, Some(false), 0),
+        (attacher, Some(true), 1),
+        (attacher, None, 1),
+        ("disk-acme-io", Some(false), 1),
+    ] {
+        let mut cluster = FakeCluster::with_nodes(&["a"]);
+        let spec = json!({"attachRequired": attach_required});
+        cluster.add("csidrivers", json!({"metadata": {"name": DRIVER}, "spec": spec}));
+        cluster.add_lease(lease, EARLIER);
+        let output = cluster.run_status("");
+        let has_advice =
+            output.stdout.contains(&format!("kubectl delete lease -n storage {lease}"));
+        assert_eq!((output.code, has_advice), (code, code == 1), "{output:#?}");
+    }
+}
+
+#[test]
+fn status_command_sees_no_problem_in_a_pvc_that_waits_for_a_pv_with_its_selector() {
+    let mut cluster = FakeCluster::with_nodes(&["a"]);
+    let pvc = cluster.add_pvc("data", &[["Warning", "ProvisioningFailed", "not supported"]]);
+    pvc["metadata"]["creationTimestamp"] = json!(EARLIER);
+    pvc["spec"]["selector"] = json!({"matchLabels": {"velero.io/dynamic-pv-restore": "one"}});
+    cluster.add_pod("data", None);
+    cluster.run_status(DRIVER).assert_exit(0, &["shop/data", "it has a selector"]);
+}
+
+#[test]
+fn status_command_counts_an_expansion_from_the_later_of_its_request_and_its_condition() {
+    for (requested, resizing, code) in [(EARLIER, NOW, 0), (NOW, EARLIER, 0), (EARLIER, EARLIER, 1)]
+    {
+        let mut cluster = FakeCluster::with_nodes(&["a"]);
+        cluster.add_bound_pvc("data");
+        let pvc = cluster.last_mut(PVCS);
+        let fields = json!({"f:spec": {"f:resources": {"f:requests": {}}}});
+        pvc["metadata"]["managedFields"] = json!([{"time": requested, "fieldsV1": fields}]);
+        let condition = json!({"type": "Resizing", "lastTransitionTime": resizing});
+        pvc["status"] = json!({"capacity": {"storage": "1Gi"}, "conditions": [condition]});
+        cluster.run_status(DRIVER).assert_exit(code, &["waits for expansion"]);
+    }
+}
+
+#[test]
 fn status_command_lists_each_waiting_pvc_and_volume_attachment_with_its_reason() {
     let mut cluster = FakeCluster::with_nodes(&["a"]);
     cluster.add("storageclasses", json!({"metadata": {"name": "disk"}, "provisioner": DRIVER}));
@@ -1181,7 +1227,9 @@ fn status_command_exits_with_2_if_it_cannot_connect_or_log_in_to_the_api_server(
     cluster
         .run_status("--context down")
         .assert_exit(2, &["http://127.0.0.1:", "Connection refused"]);
-    cluster.run_status("--context expired").assert_exit(2, &["log in again"]);
+    cluster
+        .run_status("--context expired")
+        .assert_exit(2, &["log in again", "run a kubectl command"]);
     cluster
         .run_status("--context typo")
         .assert_exit(2, &["typo", "check --kubeconfig and --context"]);

@@ -88,12 +88,15 @@ pub fn connect(config: Config) -> kube::Result<Client> {
 /// Creates a client like [`connect`], and loads the credentials immediately. If the kubeconfig has
 /// a login plugin (`exec`), that plugin runs now, and is killed if it takes longer than `timeout`.
 ///
+/// Dropping the future kills the plugin too. If the plugin fails or is killed at a password prompt,
+/// the terminal's echo is turned on again.
+///
 /// # Errors
 ///
 /// Fails like [`connect`], and if the credentials cannot be read or the login plugin fails.
 pub async fn log_in(config: Config, timeout: Duration) -> Result<Client, ConnectError> {
     let server = ApiServer::new(config, None)?;
-    server.credentials_provider.credentials(Some(timeout)).await?;
+    server.credentials_provider.log_in(timeout).await?;
     server
         .new_client(FEW_CONCURRENT_REQUESTS, None)
         .map_err(|error| ConnectError::from_error(&error))
@@ -153,7 +156,7 @@ impl ApiServer {
     /// Checks that the credentials can be loaded and that a client can be created. This sends no
     /// request to the API server.
     pub(crate) async fn check_credentials(self: &Arc<Self>) -> kube::Result<()> {
-        self.credentials_provider.credentials(None).await?;
+        self.credentials_provider.credentials().await?;
         self.new_client(1, None).map(drop)
     }
 

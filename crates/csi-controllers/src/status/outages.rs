@@ -40,10 +40,11 @@ pub(super) async fn read_health_reports(
 ) -> Result<Option<BTreeMap<String, DriverHealthReports>>, ReadError> {
     let mut by_driver = BTreeMap::<String, DriverHealthReports>::new();
     let add_event = |HealthEvent { metadata, involved_object, last_timestamp }| {
-        // The time in `managedFields` is preferred, because it comes from the API server's clock.
-        let written_at = metadata.last_write_time().or(last_timestamp.0).unwrap_or_default();
-        let age = reader.now().duration_since(written_at).unsigned_abs();
-        if age > 3 * HEALTH_HEARTBEAT_INTERVAL {
+        // Either time can be wrong. `lastTimestamp` comes from a node's clock, and Kubernetes before
+        // 1.25 keeps the time in `managedFields` when a client changes its own values.
+        let mut times = [metadata.last_write_time(), last_timestamp.0].into_iter().flatten();
+        let age = |time| reader.now().duration_since(time).unsigned_abs();
+        if times.all(|time| age(time) > 3 * HEALTH_HEARTBEAT_INTERVAL) {
             return;
         }
         let Some(json) = metadata.annotations.get(HEALTH_ANNOTATION) else { return };

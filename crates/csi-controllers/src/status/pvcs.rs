@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::common_fields::{ManagedFields, PartialMetadata, PartialObject, StatusCondition};
 use super::consumer_pods::{ConsumerPod, DriverVolume, PodStage, judge_scheduler_message};
@@ -47,6 +48,7 @@ pub(super) struct PvcSpec {
     volume_attributes_class_name: String,
     data_source: Option<PvcDataSourceRef>,
     data_source_ref: Option<PvcDataSourceRef>,
+    selector: Option<IgnoredAny>,
     resources: PvcResources,
 }
 
@@ -220,8 +222,8 @@ impl PartialPvc {
         wait.with_reason(StuckAfter::Never, "")
     }
 
-    /// Returns the status report's entry for an unbound PVC that waits for the provisioner or a
-    /// volume populator.
+    /// Returns the status report's entry for an unbound PVC that waits for the provisioner, a
+    /// volume populator, or a PV that matches its selector.
     fn provisioning_wait(&self, driver: &str) -> ObservedWait {
         // The PVC may be much older than its first pod, so the wait starts when Kubernetes wrote
         // the annotations that request the volume.
@@ -237,6 +239,12 @@ impl PartialPvc {
                 format!("a volume populator fills it from {} {}", source.kind, source.name);
             let wait = self.new_wait(driver, Operation::Populate).since(requested_at);
             return wait.with_reason(StuckAfter::Never, &reason);
+        }
+        if self.spec.selector.is_some() {
+            let reason = "it has a selector, so no volume is provisioned; a backup tool or an \
+                administrator has to create a matching PV";
+            let wait = self.new_wait(driver, Operation::Populate).since(requested_at);
+            return wait.with_reason(StuckAfter::Never, reason);
         }
         self.new_wait(driver, Operation::Provision).since(requested_at)
     }
@@ -258,7 +266,7 @@ impl PartialPvc {
             let requested_at = self.write_time(ManagedFields::has_requested_size);
             let resizing = self.condition("Resizing");
             let resizing_since = resizing.and_then(|condition| condition.last_transition_time.0);
-            wait = wait.since(requested_at.or(resizing_since));
+            wait = wait.since(requested_at.max(resizing_since));
         }
 
         let error_message = self
@@ -344,7 +352,8 @@ impl PartialPvc {
     /// result is the latest time of the entries in `managedFields` for which `has_fields` is true.
     ///
     /// The estimate can be later than the real write, because each entry has only the time of its
-    /// client's last change to any field.
+    /// client's last change to any field. Before Kubernetes 1.25, the estimate can also be too early,
+    /// because that time stays when a client changes its own values.
     fn write_time(&self, has_fields: impl Fn(&ManagedFields) -> bool) -> Option<Timestamp> {
         self.metadata
             .managed_fields

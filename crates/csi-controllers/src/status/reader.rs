@@ -450,7 +450,11 @@ impl ClusterReader {
                 Ok(PageResponse::Body(body.into()))
             }
             StatusCode::FORBIDDEN => Ok(PageResponse::Refused(ListAccess::Forbidden)),
-            StatusCode::UNAUTHORIZED => Err("the credentials were refused; log in again".into()),
+            StatusCode::UNAUTHORIZED => {
+                Err("the credentials were refused; log in again, or run a \
+                 kubectl command first, which renews an expired OIDC token"
+                    .into())
+            }
             code => {
                 let status: Status = serde_json::from_slice(&body).unwrap_or_default();
                 // The core API is never optional: a server without it is not an API server.

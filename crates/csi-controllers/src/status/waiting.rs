@@ -79,7 +79,8 @@ pub enum Operation {
     /// snapshot is reported separately. Otherwise, a clone or restore that takes over a minute is
     /// stuck.
     Provision,
-    /// A PVC waits for its volume to be expanded. The wait starts when the PVC's size is changed.
+    /// A PVC waits for its volume to be expanded. The wait starts when the PVC's size is changed,
+    /// and again when the resizer sets the condition `Resizing`.
     ///
     /// The last step of an expansion can need the kubelet. That step is reported as stuck only if
     /// it has an error, or if it is still unfinished after five minutes with a running pod.
@@ -114,8 +115,8 @@ pub enum Operation {
     /// - The scheduler reports that nodes lack the driver, and no lack of CPU or memory.
     /// - Kubernetes does not pass the PVC to the provisioner, as for a pod with a `nodeName`.
     Schedule,
-    /// A PVC waits for a volume populator. The wait is never stuck, because the populator is not
-    /// part of the driver.
+    /// A PVC waits for a volume populator, or for a PV that matches its selector, as during a
+    /// restore with Velero. The wait is never stuck, because the driver does not do that work.
     Populate,
     /// A PVC waits for its volume to get new attributes. The wait starts when the PVC's
     /// VolumeAttributesClass is changed.

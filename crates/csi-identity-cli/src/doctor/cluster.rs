@@ -17,9 +17,10 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::observations::{ClusterState, DriverReference, MissingPod};
+use crate::login;
 
 /// The total time allowed for logging in to the API server and for all list requests, which run
-/// concurrently.
+/// concurrently. An interactive login does not count.
 const API_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The extra time to wait after [`API_TIMEOUT`], so that the thread that queries the API server can
@@ -49,13 +50,17 @@ struct ObjectLister {
 /// blocks a thread. So the queries get their own thread, which may run until the process exits.
 pub(super) async fn read_cluster_state(node_name: String) -> Result<ClusterState, String> {
     let (sender, receiver) = oneshot::channel();
+    let (logged_in, login_ended) = oneshot::channel();
     thread::spawn(move || {
         let cluster = match Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime.block_on(query_api_server(&node_name)),
+            Ok(runtime) => runtime.block_on(query_api_server(&node_name, logged_in)),
             Err(error) => Err(error.to_string()),
         };
         let _ = sender.send(cluster);
     });
+    if login::is_interactive() {
+        _ = login_ended.await;
+    }
     match timeout(API_TIMEOUT + RESULT_GRACE_PERIOD, receiver).await {
         Ok(Ok(cluster)) => cluster,
         Ok(Err(_)) => Err("the request failed".to_owned()),
@@ -64,11 +69,19 @@ pub(super) async fn read_cluster_state(node_name: String) -> Result<ClusterState
 }
 
 /// Logs in to the API server, lists all relevant objects, and extracts what the diagnosis needs.
-async fn query_api_server(node_name: &str) -> Result<ClusterState, String> {
-    let deadline = Instant::now() + API_TIMEOUT;
+/// Notifies `logged_in` after the login.
+async fn query_api_server(
+    node_name: &str,
+    logged_in: oneshot::Sender<()>,
+) -> Result<ClusterState, String> {
+    let mut deadline = Instant::now() + API_TIMEOUT;
     let config = csi_controllers::find_cluster(None, None).map_err(|error| error.to_string())?;
-    let client = csi_controllers::log_in(config, API_TIMEOUT).await;
+    let client = login::log_in(config, API_TIMEOUT).await;
     let client = client.map_err(|error| error.to_string())?;
+    if login::is_interactive() {
+        deadline = Instant::now() + API_TIMEOUT;
+    }
+    _ = logged_in.send(());
     let lister = ObjectLister { client, deadline, unchecked: RefCell::default() };
     let has_node_name = format!("metadata.name={node_name}");
     let is_on_node = format!("spec.nodeName={node_name}");

@@ -94,7 +94,7 @@ impl<'a> DriverSummary<'a> {
         problems.extend(describe_pauses(driver, Severity::Problem));
         problems.extend(describe_node_states(driver, Severity::Problem));
         problems.extend(describe_storage_faults(driver));
-        problems.extend(describe_missing_leaders(driver));
+        problems.extend(missing_leaders(driver).map(describe_missing_leader));
         problems.extend(describe_unready_leaders(driver, Severity::Problem));
         problems.extend(describe_waiting_objects(driver, Severity::Problem));
 
@@ -374,23 +374,22 @@ pub(super) fn pause_stops_work(driver: &Driver, pause: &Pause) -> bool {
     pause.controllers.iter().any(|controller| !working_controllers.contains(&controller))
 }
 
-/// Returns a sentence for each provisioner or attacher whose Lease has no holder.
+/// Returns the provisioner and the attacher, if their Leases have no holder.
 ///
 /// The resizer and the snapshotter are not reported, because users often turn them off, which
 /// leaves their Leases without a holder.
-fn describe_missing_leaders(driver: &Driver) -> Vec<String> {
-    let mut sentences = Vec::new();
-    for leader in driver.leaders.iter().flatten() {
-        let Leader { controller, lease, .. } = leader;
+pub(super) fn missing_leaders(driver: &Driver) -> impl Iterator<Item = &Leader> {
+    driver.leaders.iter().flatten().filter(|Leader { controller, abandoned, .. }| {
         let is_essential = ["provisioner", "attacher"].contains(&controller.as_str());
         // A paused controller has released its Lease, and the report of the pause gives the cause.
         let is_paused =
             driver.pauses.iter().flatten().any(|pause| pause.controllers.contains(controller));
-        if leader.abandoned && is_essential && !is_paused {
-            sentences.push(format!("the {controller} has no leader: Lease {lease} is not held"));
-        }
-    }
-    sentences
+        *abandoned && is_essential && !is_paused
+    })
+}
+
+fn describe_missing_leader(Leader { controller, lease, .. }: &Leader) -> String {
+    format!("the {controller} has no leader: Lease {lease} is not held")
 }
 
 /// Returns a sentence for each controller pod that holds a leader Lease while its driver is not

@@ -7,7 +7,8 @@ use csi_controllers::status::{Driver, NodeState};
 
 use super::summary::{
     DriverSummary, Group, count_with_noun, group_by, list_controllers, list_examples,
-    nodes_by_capabilities, nodes_by_version, pause_stops_work, replica_name, waiting_by_kind,
+    missing_leaders, nodes_by_capabilities, nodes_by_version, pause_stops_work, replica_name,
+    waiting_by_kind,
 };
 use crate::output::printable;
 
@@ -100,6 +101,26 @@ pub(super) fn write_details(
     write_section(out, "Unknown", &[&summary.unknown, unchecked].concat())?;
 
     write_debug_command(out, driver, kubectl_flags)
+}
+
+/// Prints the command that deletes the Lease, for each controller that has no leader. A Lease does
+/// not show whether its controller has failed or was removed.
+pub(super) fn write_lease_advice(
+    out: &mut dyn Write,
+    drivers: &[Driver],
+    kubectl_flags: &str,
+) -> io::Result<()> {
+    for leader in drivers.iter().flat_map(missing_leaders) {
+        let (namespace, name) = leader.lease.split_once('/').unwrap_or_default();
+        let command = format!("kubectl{kubectl_flags} delete lease -n {namespace} {name}");
+        writeln!(
+            out,
+            "\nIf the {} was removed on purpose, delete its unused Lease:",
+            leader.controller
+        )?;
+        writeln!(out, "  {}", printable(&command))?;
+    }
+    Ok(())
 }
 
 /// Prints a `kubectl debug` command with which the user can run `csi-identity doctor` on the node

@@ -28,6 +28,16 @@ fn status_command_exits_with_1_for_a_recent_event_about_failing_csi_calls_but_ig
 }
 
 #[test]
+fn status_command_accepts_a_health_event_if_either_of_its_times_is_recent() {
+    let pause = json!({"instance": "ctl-0", "controllers": ["attacher"], "since": EARLIER, "reason": "down"});
+    for (managed, last, code) in [(EARLIER, NOW, 1), (NOW, EARLIER, 1), (EARLIER, EARLIER, 0)] {
+        let mut cluster = cluster_with_health_report(&json!({"pause": pause}), last);
+        cluster.last_mut("events")["metadata"]["managedFields"] = json!([{"time": managed}]);
+        cluster.run_status("").assert_exit(code, &[]);
+    }
+}
+
+#[test]
 fn status_command_prints_controller_warnings_about_unsupported_apis_but_exits_with_0() {
     let cluster =
         cluster_with_health_report(&json!({"warnings": ["group snapshots do not work"]}), NOW);

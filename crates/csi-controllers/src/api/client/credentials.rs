@@ -7,6 +7,7 @@
 //! [`MIN_LIFETIME`] apart.
 
 mod exec_plugin;
+mod terminal;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +17,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use csi_identity::read_limited;
 use http::HeaderValue;
-use kube::config::AuthInfo;
+use kube::config::{AuthInfo, ExecConfig};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 use secrecy::ExposeSecret;
@@ -88,14 +89,19 @@ impl CredentialsProvider {
         Ok(Self { user, crypto_provider, latest_attempt: Arc::new(Mutex::new(first_attempt)) })
     }
 
+    /// Runs the login plugin, if the user has one. The plugin is killed after `timeout`, or when
+    /// the future is dropped.
+    pub(super) async fn log_in(&self, timeout: Duration) -> Result<(), ConnectError> {
+        let Some(exec) = &self.user.exec else { return Ok(()) };
+        let attempt = LoginAttempt::run_plugin(exec, timeout, &self.crypto_provider).await;
+        self.latest_attempt.lock().await.insert(attempt).result.clone().map(drop)
+    }
+
     /// Returns the current API server credentials, and first renews them if needed.
     ///
-    /// A renewal can run the kubeconfig's login plugin (`exec`). `plugin_timeout` is the time after
-    /// which that plugin is killed, and defaults to [`LOGIN_PLUGIN_TIMEOUT`].
-    pub(super) async fn credentials(
-        &self,
-        plugin_timeout: Option<Duration>,
-    ) -> Result<Arc<Credentials>, ConnectError> {
+    /// A renewal can run the kubeconfig's login plugin (`exec`), which is killed after
+    /// [`LOGIN_PLUGIN_TIMEOUT`].
+    pub(super) async fn credentials(&self) -> Result<Arc<Credentials>, ConnectError> {
         let mut latest_attempt = Arc::clone(&self.latest_attempt).lock_owned().await;
         if let Some(attempt) = latest_attempt.as_ref()
             && attempt.is_reusable()
@@ -118,17 +124,9 @@ impl CredentialsProvider {
         // The plugin runs in its own task, so that a cancelled request does not abort the login
         // that other requests wait for.
         let login = tokio::spawn(async move {
-            let output = exec_plugin::run_login_plugin(
-                &exec,
-                plugin_timeout.unwrap_or(LOGIN_PLUGIN_TIMEOUT),
-            )
-            .await;
-            let result = output
-                .and_then(|output| Credentials::from_plugin_output(&output, &crypto_provider));
-            let command = exec.command.unwrap_or_default();
-            let result =
-                result.map_err(|error| ConnectError(format!("login plugin {command}: {error}")));
-            latest_attempt.insert(LoginAttempt::new(result.map(Arc::new))).result.clone()
+            let attempt =
+                LoginAttempt::run_plugin(&exec, LOGIN_PLUGIN_TIMEOUT, &crypto_provider).await;
+            latest_attempt.insert(attempt).result.clone()
         });
         login.await.unwrap_or_else(|_| Err(ConnectError("the login was interrupted".to_owned())))
     }
@@ -187,6 +185,20 @@ impl Credentials {
 impl LoginAttempt {
     fn new(result: Result<Arc<Credentials>, ConnectError>) -> Self {
         Self { finished_at: Instant::now(), result }
+    }
+
+    async fn run_plugin(
+        exec: &ExecConfig,
+        timeout: Duration,
+        crypto_provider: &CryptoProvider,
+    ) -> Self {
+        let output = exec_plugin::run_login_plugin(exec, timeout).await;
+        let result =
+            output.and_then(|output| Credentials::from_plugin_output(&output, crypto_provider));
+        let command = exec.command.as_deref().unwrap_or_default();
+        let result =
+            result.map_err(|error| ConnectError(format!("login plugin {command}: {error}")));
+        Self::new(result.map(Arc::new))
     }
 
     /// Whether requests can still use the result of this attempt to load the credentials. If not,

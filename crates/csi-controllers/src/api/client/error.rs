@@ -74,8 +74,8 @@ fn explain_tls_error(error: &rustls::Error) -> Option<&'static str> {
             }
             UnsupportedSignatureAlgorithmContext { .. }
             | UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-                "the server's certificate is signed with an unsupported algorithm, such as P-521 or \
-                 SHA-1"
+                "the server's certificate is signed with an unsupported algorithm, such as P-521, \
+                 ML-DSA or SHA-1"
             }
             _ => {
                 "the server's certificate is unusable; expected X.509 version 3, for a server and \
@@ -84,8 +84,8 @@ fn explain_tls_error(error: &rustls::Error) -> Option<&'static str> {
         },
         AlertReceived(AlertDescription::HandshakeFailure | AlertDescription::ProtocolVersion)
         | PeerIncompatible(_) => {
-            "the TLS handshake failed; the server may need an unsupported algorithm, such as P-521, \
-             or a client certificate"
+            "the TLS handshake failed; the server may need an unsupported algorithm, such as P-521 \
+             or ML-DSA, or a client certificate"
         }
         AlertReceived(
             AlertDescription::BadCertificate

@@ -1,11 +1,13 @@
 //! Finds the API server and its credentials in the same way as kubectl.
 //!
-//! kube only parses the files. kube's own search is not used, because it fails at a missing file
-//! and at an empty entry in `NO_PROXY`, and reads files of any size.
+//! kube's own search is not used, because it fails at a missing file and at an empty entry in
+//! `NO_PROXY`, and reads files of any size.
 //!
 //! A kubeconfig, each token, key or certificate file that it references, and the output of a login
 //! plugin are each limited to 16 MiB. A user and password in the server's URL are ignored with a
 //! warning, and the password is never printed.
+
+mod file_format;
 
 use std::env;
 use std::io::{self, ErrorKind};
@@ -14,8 +16,9 @@ use std::path::{Path, PathBuf};
 use csi_identity::read_limited;
 use http::Uri;
 use kube::Config;
-use kube::config::{Kubeconfig, KubeconfigError};
+use kube::config::Cluster;
 
+use self::file_format::{Kubeconfig, to_kube_type};
 use super::credentials::{MAX_CONFIG_FILE_MIB, read_data_or_file};
 use super::error::ConnectError;
 use super::tls::parse_certificates;
@@ -68,31 +71,20 @@ fn read_and_merge_kubeconfigs(
 ) -> Result<Option<Kubeconfig>, ConnectError> {
     let mut merged: Option<Kubeconfig> = None;
     for file in files {
-        let failed = |error| kubeconfig_error(file, error);
+        let failed =
+            |cause| ConnectError(format!("cannot read kubeconfig {}: {cause}", file.display()));
         let text = match read_unicode_file(file) {
             Ok(text) => text,
             Err(error) if may_be_missing && error.kind() == ErrorKind::NotFound => continue,
-            Err(error) => return Err(failed(KubeconfigError::ReadConfig(error, file.clone()))),
+            Err(error) => return Err(failed(error.to_string())),
         };
-        let mut next = Kubeconfig::from_yaml(&text).map_err(failed)?;
-        normalize_kubeconfig(&mut next, file.parent().unwrap_or(file));
-        merged = Some(merged.unwrap_or_default().merge(next).map_err(failed)?);
+        let merged = merged.get_or_insert_default();
+        for mut document in Kubeconfig::parse(&text).map_err(failed)? {
+            normalize_kubeconfig(&mut document, file.parent().unwrap_or(file));
+            merged.append(document);
+        }
     }
     Ok(merged)
-}
-
-/// Describes why a kubeconfig cannot be read, without quoting the content of the file.
-fn kubeconfig_error(file: &Path, error: KubeconfigError) -> ConnectError {
-    let cause = match error {
-        KubeconfigError::ReadConfig(error, _) => error.to_string(),
-        // The parser's own message quotes the file, including its secrets.
-        KubeconfigError::Parse(error) => match error.location() {
-            Some(location) => format!("invalid YAML or value in line {}", location.line()),
-            None => "invalid YAML or value".to_owned(),
-        },
-        error => error.to_string(),
-    };
-    ConnectError(format!("cannot read kubeconfig {}: {cause}", file.display()))
 }
 
 /// Reads a text file in UTF-8, or in UTF-16 with a byte-order mark, which PowerShell writes.
@@ -118,18 +110,19 @@ fn normalize_kubeconfig(kubeconfig: &mut Kubeconfig, directory: &Path) {
         *path = non_empty_path.map(|path| directory.join(path).to_string_lossy().into_owned());
     };
     kubeconfig.current_context.take_if(|name| name.is_empty());
-    for cluster in kubeconfig.clusters.iter_mut().filter_map(|entry| entry.cluster.as_mut()) {
+    for cluster in kubeconfig.clusters.0.iter_mut().filter_map(|entry| entry.cluster.as_mut()) {
         resolve(&mut cluster.certificate_authority);
     }
-    for user in kubeconfig.auth_infos.iter_mut().filter_map(|entry| entry.auth_info.as_mut()) {
+    for user in kubeconfig.users.0.iter_mut().filter_map(|entry| entry.user.as_mut()) {
         resolve(&mut user.client_certificate);
         resolve(&mut user.client_key);
         resolve(&mut user.token_file);
-        // A command without a slash is searched in PATH.
-        if let Some(exec) = &mut user.exec
-            && exec.command.as_ref().is_some_and(|command| command.contains('/'))
-        {
-            resolve(&mut exec.command);
+        if let Some(exec) = &mut user.exec {
+            // A command without a slash is searched in PATH.
+            if exec.command.as_ref().is_some_and(|command| command.contains('/')) {
+                resolve(&mut exec.command);
+            }
+            exec.interactive_mode.take_if(|mode| mode.is_empty());
         }
         user.username.take_if(|name| name.is_empty());
         user.impersonate.take_if(|name| name.is_empty());
@@ -173,14 +166,14 @@ fn parse_server_url(server: &str) -> Result<Uri, ConnectError> {
 fn config_for_context(kubeconfig: Kubeconfig, name: &str) -> Result<Config, ConnectError> {
     let missing = |kind, name: &str| ConnectError(format!("the kubeconfig has no {kind} {name:?}"));
     let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    let context = kubeconfig.contexts.into_iter().find(|entry| entry.name == name);
-    let context =
-        context.and_then(|entry| entry.context).ok_or_else(|| missing("context", name))?;
-    let cluster = kubeconfig.clusters.into_iter().find(|entry| entry.name == context.cluster);
-    let cluster = cluster.and_then(|entry| entry.cluster);
-    let cluster = cluster.ok_or_else(|| missing("cluster", &context.cluster))?;
-    let user =
-        kubeconfig.auth_infos.into_iter().find(|entry| Some(&entry.name) == context.user.as_ref());
+    let invalid = |error| ConnectError(format!("cannot use the context {name:?}: {error}"));
+    let context = kubeconfig.contexts.into_entry(name).and_then(|entry| entry.context);
+    let context = context.ok_or_else(|| missing("context", name))?;
+    let cluster_name = context.cluster.ok_or_else(|| missing("cluster in the context", name))?;
+    let cluster = kubeconfig.clusters.into_entry(&cluster_name).and_then(|entry| entry.cluster);
+    let cluster = cluster.ok_or_else(|| missing("cluster", &cluster_name))?;
+    let cluster: Cluster = to_kube_type(cluster).map_err(invalid)?;
+    let user = context.user.and_then(|name| kubeconfig.users.into_entry(&name)?.user);
 
     let server = cluster.server.as_deref().unwrap_or_default();
     let mut config = Config::new(parse_server_url(server)?);
@@ -204,7 +197,9 @@ fn config_for_context(kubeconfig: Kubeconfig, name: &str) -> Result<Config, Conn
         ),
         None => None,
     };
-    config.auth_info = user.and_then(|entry| entry.auth_info).unwrap_or_default();
+    if let Some(user) = user {
+        config.auth_info = to_kube_type(user).map_err(invalid)?;
+    }
     if let Some(exec) = &mut config.auth_info.exec
         && exec.provide_cluster_info
     {

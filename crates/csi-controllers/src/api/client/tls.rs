@@ -191,7 +191,7 @@ fn build_root_store(
 
 /// Verifies the API server's certificate like the standard verifier, with one exception that Go
 /// also makes. If the server's certificate is itself in the list of trusted certificates, its
-/// issuer does not have to be known.
+/// issuer does not have to be known, and the certificate can be a certificate authority.
 #[derive(Debug)]
 struct TrustedCertificateVerifier {
     chain_verifier: Arc<WebPkiServerVerifier>,
@@ -217,9 +217,9 @@ impl ServerCertVerifier for TrustedCertificateVerifier {
             );
         }
         match self.chain_verifier.verify_server_cert(certificate, &[], name, ocsp, now) {
-            // webpki searches for an issuer only after it has checked the dates and the purpose, so
-            // only the name remains to be checked. Tests cover this order.
-            Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            // webpki finds these errors only after it has checked the dates, so the name remains to
+            // be checked. Tests cover this order.
+            Err(Error::InvalidCertificate(error)) if is_allowed_for_trusted_certificate(&error) => {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
@@ -247,5 +247,17 @@ impl ServerCertVerifier for TrustedCertificateVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.chain_verifier.supported_verify_schemes()
+    }
+}
+
+/// Returns whether the error only says that the issuer is unknown, or that the certificate is a
+/// certificate authority.
+fn is_allowed_for_trusted_certificate(error: &CertificateError) -> bool {
+    match error {
+        CertificateError::UnknownIssuer => true,
+        CertificateError::Other(other) => {
+            matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity))
+        }
+        _ => false,
     }
 }

@@ -128,7 +128,7 @@ impl HttpTransport {
         self: Arc<Self>,
         mut request: Request<Body>,
     ) -> Result<Response<LimitedBody>, ConnectError> {
-        let credentials = self.server.credentials_provider.credentials(None).await?;
+        let credentials = self.server.credentials_provider.credentials().await?;
         if let Some(token) = &credentials.token {
             request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| token.clone());
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::config::{ExecConfig, ExecInteractiveMode, Kubeconfig};
+use kube::config::{ExecConfig, ExecInteractiveMode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
@@ -17,6 +17,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::MAX_CONFIG_FILE_MIB;
+use super::terminal::EchoGuard;
 use crate::api::client::error::ConnectError;
 
 /// The credentials that a kubeconfig's login plugin (`exec`) prints, in the `status` of an
@@ -40,16 +41,9 @@ impl ExecCredentialStatus {
     /// Parses the output of a kubeconfig's login plugin (`exec`), which is JSON or YAML. Returns
     /// `None` if the output is invalid.
     fn parse(output: &[u8]) -> Option<Self> {
-        let status = match serde_json::from_slice::<Value>(output) {
-            Ok(mut json) => json.get_mut("status")?.take(),
-            // client-go also accepts YAML. kube's kubeconfig parser can read it, because that
-            // parser keeps unknown fields in `other`.
-            Err(_) => {
-                let text = str::from_utf8(output).ok()?;
-                Kubeconfig::from_yaml(text).ok()?.other.remove("status")?
-            }
-        };
-        serde_json::from_value(status).ok()
+        let json = serde_json::from_slice::<Value>(output);
+        let mut credential = json.ok().or_else(|| serde_saphyr::from_slice(output).ok())?;
+        serde_json::from_value(credential.get_mut("status")?.take()).ok()
     }
 }
 
@@ -62,6 +56,7 @@ pub(super) async fn run_login_plugin(
     plugin_timeout: Duration,
 ) -> Result<ExecCredentialStatus, ConnectError> {
     let command = build_command(exec)?;
+    let echo_guard = EchoGuard::new();
     let Ok(result) = timeout(plugin_timeout, run_with_output_limit(command)).await else {
         return Err(ConnectError(format!("no response within {plugin_timeout:?}")));
     };
@@ -69,6 +64,8 @@ pub(super) async fn run_login_plugin(
     if !output.status.success() {
         return Err(ConnectError(format!("failed with {}", output.status)));
     }
+    // The plugin has left its prompt. If the echo is off now, a pager such as less needs that.
+    echo_guard.dismiss();
     ExecCredentialStatus::parse(&output.stdout).ok_or_else(|| {
         ConnectError("invalid output: expected an ExecCredential with a status".to_owned())
     })
