@@ -12,6 +12,9 @@ use tokio::time::timeout;
 
 /// How long a login plugin may clean up after Ctrl-C, before the plugin is killed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a signal after the login. Ctrl-C also ends the plugin, and Tokio can report
+/// the plugin's exit first.
+const SIGNAL_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns whether a person can take part in the login, because standard input is a terminal.
 pub(crate) fn is_interactive() -> bool {
@@ -47,15 +50,23 @@ async fn run_until_signal<T>(login: impl Future<Output = T>) -> io::Result<Resul
     let mut quit = signal(SignalKind::quit())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut login = pin!(login);
-    let received = tokio::select! {
-        biased;
-        _ = interrupt.recv() => Signal::INT,
-        _ = quit.recv() => Signal::QUIT,
-        _ = terminate.recv() => Signal::TERM,
-        result = &mut login => return Ok(Ok(result)),
-    };
-    _ = timeout(CLEANUP_TIMEOUT, login).await;
-    Ok(Err(received))
+    let mut next_signal = pin!(async {
+        tokio::select! {
+            _ = interrupt.recv() => Signal::INT,
+            _ = quit.recv() => Signal::QUIT,
+            _ = terminate.recv() => Signal::TERM,
+        }
+    });
+    Ok(tokio::select! {
+        received = &mut next_signal => {
+            _ = timeout(CLEANUP_TIMEOUT, login).await;
+            Err(received)
+        }
+        result = &mut login => match timeout(SIGNAL_DELAY, next_signal).await {
+            Ok(received) => Err(received),
+            Err(_) => Ok(result),
+        },
+    })
 }
 
 /// Lets the signals of [`run_until_signal`] end the process again.
