@@ -71,7 +71,8 @@ def is_saved_volume_handle(difference: Difference, _: Traits) -> bool:
 
 
 def is_process_of_lease(difference: Difference, _: Traits) -> bool:
-    return (difference.kind, difference.path) == ("Lease", ("metadata", "annotations", "csi-identity/renewed-by"))
+    paths = [("metadata", "annotations", f"csi-identity/{name}") for name in ("renewed-by", "restart-proof")]
+    return difference.kind == "Lease" and difference.path in paths
 
 
 def is_restart_counted_as_transition(difference: Difference, _: Traits) -> bool:
