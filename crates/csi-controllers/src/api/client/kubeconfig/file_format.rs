@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_saphyr::{DuplicateKeyPolicy, Options};
@@ -16,23 +16,23 @@ use serde_saphyr::{DuplicateKeyPolicy, Options};
 #[serde(rename_all = "kebab-case")]
 pub(super) struct Kubeconfig {
     pub(super) current_context: Option<String>,
-    pub(super) clusters: Entries,
-    pub(super) users: Entries,
-    pub(super) contexts: Entries,
+    pub(super) clusters: Entries<Cluster, IgnoredAny, IgnoredAny>,
+    pub(super) users: Entries<IgnoredAny, User, IgnoredAny>,
+    pub(super) contexts: Entries<IgnoredAny, IgnoredAny, Context>,
 }
 
 /// A list of clusters, users or contexts, without its null items.
-#[derive(Default, Deserialize)]
-#[serde(from = "Option<Vec<Option<Entry>>>")]
-pub(super) struct Entries(pub(super) Vec<Entry>);
-
-/// A cluster, user or context with its name.
 #[derive(Deserialize)]
-pub(super) struct Entry {
+#[serde(from = "Option<Vec<Option<Entry<C, U, X>>>>")]
+pub(super) struct Entries<C, U, X>(pub(super) Vec<Entry<C, U, X>>);
+
+/// A cluster, user or context with its name. Each list ignores the keys of the other two lists.
+#[derive(Deserialize)]
+pub(super) struct Entry<C, U, X> {
     name: Text,
-    pub(super) cluster: Option<Cluster>,
-    pub(super) user: Option<User>,
-    pub(super) context: Option<Context>,
+    pub(super) cluster: Option<C>,
+    pub(super) user: Option<U>,
+    pub(super) context: Option<X>,
 }
 
 #[derive(Deserialize)]
@@ -114,6 +114,10 @@ impl Kubeconfig {
     pub(super) fn parse(text: &str) -> Result<Vec<Self>, String> {
         let mut options = Options::default();
         options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+        if let Some(budget) = &mut options.budget {
+            // Hundreds of entries can share one anchor. The limits on the total size still apply.
+            budget.enforce_alias_anchor_ratio = false;
+        }
         serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
             match error.location() {
                 Some(location) => format!("invalid YAML or value in line {}", location.line()),
@@ -131,8 +135,8 @@ impl Kubeconfig {
     }
 }
 
-impl Entries {
-    pub(super) fn into_entry(self, name: &str) -> Option<Entry> {
+impl<C, U, X> Entries<C, U, X> {
+    pub(super) fn into_entry(self, name: &str) -> Option<Entry<C, U, X>> {
         self.0.into_iter().find(|entry| entry.name.0 == name)
     }
 }
@@ -142,8 +146,14 @@ pub(super) fn to_kube_type<T: DeserializeOwned>(entry: impl Serialize) -> serde_
     serde_json::to_value(entry).and_then(serde_json::from_value)
 }
 
-impl From<Option<Vec<Option<Entry>>>> for Entries {
-    fn from(entries: Option<Vec<Option<Entry>>>) -> Self {
+impl<C, U, X> Default for Entries<C, U, X> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<C, U, X> From<Option<Vec<Option<Entry<C, U, X>>>>> for Entries<C, U, X> {
+    fn from(entries: Option<Vec<Option<Entry<C, U, X>>>>) -> Self {
         Self(entries.into_iter().flatten().flatten().collect())
     }
 }
@@ -219,6 +229,20 @@ users:
         let strict = config::Kubeconfig::from_yaml(COMPLETE).unwrap();
         let expected = json!([strict.clusters[0].cluster, strict.auth_infos[0].auth_info]);
         assert_eq!(selected_entries(COMPLETE), expected);
+    }
+
+    #[test]
+    fn a_wrongly_indented_key_in_another_entry_is_ignored() {
+        let text = "contexts: [{name: b, context: null, cluster: b, user: b}]\n\
+            users: [{name: a, user: {token: t}}]";
+        assert_eq!(selected_entries(text)[1]["token"], "t");
+    }
+
+    #[test]
+    fn many_entries_can_share_one_anchor() {
+        let aliases = "- {name: a, user: *shared}\n".repeat(150);
+        let text = format!("users:\n- {{name: b, user: &shared {{token: t}}}}\n{aliases}");
+        assert_eq!(selected_entries(&text)[1]["token"], "t");
     }
 
     #[test]
