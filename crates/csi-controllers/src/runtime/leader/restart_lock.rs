@@ -59,8 +59,9 @@ pub(super) fn restart_proof(key: &str, process_identity: &str) -> String {
 fn lock_scope(mountinfo: &str, process_id: u32, boot_id: &str, network: &str) -> String {
     match mounted_pod_uid(mountinfo) {
         // A container's first process is in the pod's network namespace, and a pod has only one at
-        // a time. This scope survives a reboot of the node.
-        Some(uid) if process_id == 1 => uid.to_owned(),
+        // a time. This scope survives a reboot of the node. A static pod's UID has no dashes, and is
+        // not unique: it is a hash of the manifest and the node's name.
+        Some(uid) if process_id == 1 && uid.contains('-') => uid.to_owned(),
         uid => hash(&[uid.unwrap_or_default(), boot_id, network]),
     }
 }
@@ -108,10 +109,13 @@ mod tests {
 
     #[test]
     fn only_the_first_process_of_a_pod_keeps_its_scope_in_another_network_namespace() {
-        let pod = &*mount("/var/lib/kubelet/pods/a/etc-hosts", "/etc/hosts");
-        let other_pod = &*mount("/var/lib/kubelet/pods/b/etc-hosts", "/etc/hosts");
+        let pod = &*mount("/var/lib/kubelet/pods/a-1/etc-hosts", "/etc/hosts");
+        let other_pod = &*mount("/var/lib/kubelet/pods/b-1/etc-hosts", "/etc/hosts");
+        let static_pod = &*mount("/var/lib/kubelet/pods/a1/etc-hosts", "/etc/hosts");
         let no_pod = &*mount("/srv/a/etc-hosts", "/etc/hosts");
-        for (mounts, process_id, is_kept) in [(pod, 1, true), (pod, 7, false), (no_pod, 1, false)] {
+        for (mounts, process_id, is_kept) in
+            [(pod, 1, true), (pod, 7, false), (static_pod, 1, false), (no_pod, 1, false)]
+        {
             let scope = lock_scope(mounts, process_id, "boot", "net");
             assert_eq!(scope == lock_scope(mounts, process_id, "other", "net"), is_kept);
             assert_eq!(scope == lock_scope(mounts, process_id, "boot", "other"), is_kept);
