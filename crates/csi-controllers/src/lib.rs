@@ -99,7 +99,7 @@ pub use node_status::IdentityOptions;
 // These items are only for the binaries and tests of this project.
 #[doc(hidden)]
 pub use {
-    api::client::{find_cluster, log_in},
+    api::client::{find_cluster, log_in, read_with_login},
     config::selection_flags::ClusterFlags,
     controller_thread::run_with,
     provisioner::PROVISIONER_STATE_DIR,

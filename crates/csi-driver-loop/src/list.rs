@@ -12,7 +12,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
-use csi_controllers::{ClusterObject, find_cluster, inventory, log_in};
+use csi_controllers::{ClusterObject, find_cluster, inventory, read_with_login};
 use serde::Serialize;
 use tonic::Status;
 
@@ -386,16 +386,20 @@ async fn add_cluster_objects(
     kubeconfig: Option<&Path>,
     rows: &mut [ImageRow],
 ) -> anyhow::Result<()> {
-    let client = log_in(find_cluster(kubeconfig, None)?, COMMAND_TIMEOUT).await?;
-    let mut objects_by_image: HashMap<ImageName, Vec<ClusterObject>> =
-        rows.iter().map(|row| (ImageName::from_row(row), Vec::new())).collect();
-    let add_object = |object: ClusterObject| {
-        let image_name = ImageName::from_id(object.is_snapshot, &object.handle);
-        if let Some(objects) = objects_by_image.get_mut(&image_name) {
-            objects.push(object);
-        }
+    let read = async |client| {
+        let mut objects_by_image: HashMap<ImageName, Vec<ClusterObject>> =
+            rows.iter().map(|row| (ImageName::from_row(row), Vec::new())).collect();
+        let add_object = |object: ClusterObject| {
+            let image_name = ImageName::from_id(object.is_snapshot, &object.handle);
+            if let Some(objects) = objects_by_image.get_mut(&image_name) {
+                objects.push(object);
+            }
+        };
+        inventory(client, add_object).await?;
+        anyhow::Ok(objects_by_image)
     };
-    inventory(client, add_object).await?;
+    let config = find_cluster(kubeconfig, None)?;
+    let objects_by_image = read_with_login(config, COMMAND_TIMEOUT, read).await??;
     for row in rows {
         let objects = &objects_by_image[&ImageName::from_row(row)];
         let with_same_id = objects.iter().find(|object| object.handle == row.id);

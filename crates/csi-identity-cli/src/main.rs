@@ -16,7 +16,6 @@ mod doctor;
 mod explain;
 mod info;
 mod kubelet;
-mod login;
 mod manifest_files;
 mod output;
 mod probe;

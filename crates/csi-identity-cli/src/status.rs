@@ -6,7 +6,7 @@
 mod summary;
 mod text;
 
-use std::io::Write;
+use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -17,7 +17,6 @@ use csi_identity::{PluginName, parse_duration};
 use serde::Serialize;
 
 use self::summary::DriverSummary;
-use crate::login;
 use crate::output::{OutputFormat, printable, write_json};
 
 /// Show the drivers in a cluster: versions, readiness, and what is stuck
@@ -88,12 +87,14 @@ impl StatusCommand {
                 .map_err(|error| anyhow!("{error}; check --kubeconfig and --context"))?;
         let server = format!("API server {}", config.cluster_url);
         let start = Instant::now();
-        let client = login::log_in(config, self.timeout).await.map_err(|error| {
-            let has_timed_out = !login::is_interactive() && start.elapsed() >= self.timeout;
+        let read = async |client| status::read(client, self.driver.as_ref(), self.timeout).await;
+        let result = csi_controllers::read_with_login(config, self.timeout, read).await;
+        let report = result.map_err(|error| {
+            let has_timed_out = !io::stdin().is_terminal() && start.elapsed() >= self.timeout;
             let advice = if has_timed_out { "; raise --timeout, or use a terminal" } else { "" };
             anyhow!("{server}: {error}{advice}")
         })?;
-        status::read(client, self.driver.as_ref(), self.timeout).await.context(server)
+        report.context(server)
     }
 
     /// Returns the flags `--kubeconfig` and `--context` that make kubectl use the same cluster as

@@ -1,8 +1,9 @@
 //! Tests logins in a terminal, where a login plugin waits for a person's password.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::Signal;
@@ -12,15 +13,16 @@ use serde_json::json;
 
 use crate::cli_process::{CliProcess, poll_until_some, temp_dir, wait_for};
 
-/// The end of a login plugin's script that accepts only the password `right`.
+/// The end of a login plugin's script that accepts only the password `right`. The token has
+/// already expired.
 const PROMPT: &str = r#"echo Password: >&2; read -r word
-test "$word" = right && echo '{"status": {"token": "fresh"}}'"#;
+test "$word" = right && echo '{"status": {"token": "a", "expirationTimestamp": "2001-01-01T00:00:00Z"}}'"#;
 
 /// A terminal in which a login plugin has turned off the echo, and waits for a password.
 pub(crate) struct PasswordPrompt {
     keyboard: File,
     terminal: File,
-    /// An API server that never responds.
+    /// An API server that responds only when the test does so.
     server: TcpListener,
 }
 
@@ -51,11 +53,39 @@ impl PasswordPrompt {
             command.env("KUBECONFIG", file).stdin(terminal.try_clone().unwrap())
         });
         wait_for(|| process.stderr().contains("Password:"));
-        // The test does this for the plugin, so that it needs no stty.
-        let mut settings = tcgetattr(&terminal).unwrap();
-        settings.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&terminal, OptionalActions::Now, &settings).unwrap();
-        (Self { keyboard, terminal, server }, process)
+        let prompt = Self { keyboard, terminal, server };
+        prompt.set_echo(false);
+        (prompt, process)
+    }
+
+    /// Starts `status`, rejects its first token, and waits for the second prompt.
+    fn start_second_login() -> (Self, CliProcess) {
+        let (prompt, status) = Self::start("status --timeout 10m", 0);
+        prompt.set_echo(true);
+        prompt.enter("right");
+        wait_for(|| {
+            prompt.reject_request();
+            status.stderr().matches("Password:").count() == 2
+        });
+        prompt.set_echo(false);
+        (prompt, status)
+    }
+
+    /// Responds with HTTP 401, if a request is waiting.
+    fn reject_request(&self) {
+        let Ok((connection, _)) = self.server.accept() else { return };
+        connection.set_nonblocking(false).unwrap();
+        connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        if BufReader::new(&connection).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+            _ = (&connection).write_all(b"HTTP/1.0 401 Unauthorized\r\n\r\n");
+        }
+    }
+
+    /// Changes the echo for the plugin, so that the plugin needs no stty.
+    fn set_echo(&self, is_on: bool) {
+        let mut settings = tcgetattr(&self.terminal).unwrap();
+        settings.local_modes.set(LocalModes::ECHO, is_on);
+        tcsetattr(&self.terminal, OptionalActions::Now, &settings).unwrap();
     }
 
     fn enter(&self, password: &str) {
@@ -90,6 +120,24 @@ fn a_signal_at_the_password_prompt_restores_the_echo_and_ends_the_command() {
         assert_eq!(status.wait().code, -signal.as_raw());
         assert!(prompt.has_echo());
     }
+}
+
+#[test]
+fn a_signal_at_the_second_password_prompt_restores_the_echo() {
+    let (prompt, status) = PasswordPrompt::start_second_login();
+    assert_eq!(status.stop().code, -Signal::TERM.as_raw());
+    assert!(prompt.has_echo());
+}
+
+#[test]
+fn a_token_that_is_rejected_after_the_second_login_ends_the_command() {
+    let (prompt, status) = PasswordPrompt::start_second_login();
+    prompt.enter("right");
+    wait_for(|| {
+        prompt.reject_request();
+        status.stderr().contains("cannot list")
+    });
+    status.wait().assert_exit(2, &["the credentials were refused"]);
 }
 
 #[test]

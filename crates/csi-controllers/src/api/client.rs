@@ -7,6 +7,7 @@
 //! - kube's retry layer repeats the request while the server is overloaded.
 //! - [`transport`] adds the credentials, selects a connection and checks the response.
 
+mod command_login;
 mod concurrency_limit;
 mod credentials;
 mod error;
@@ -35,6 +36,7 @@ use tower::retry::RetryLayer;
 use tower::timeout::Timeout;
 use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
 
+pub use self::command_login::read_with_login;
 use self::concurrency_limit::ConcurrencyLimiter;
 use self::credentials::CredentialsProvider;
 pub use self::error::ConnectError;
@@ -95,11 +97,7 @@ pub fn connect(config: Config) -> kube::Result<Client> {
 ///
 /// Fails like [`connect`], and if the credentials cannot be read or the login plugin fails.
 pub async fn log_in(config: Config, timeout: Duration) -> Result<Client, ConnectError> {
-    let server = ApiServer::new(config, None)?;
-    server.credentials_provider.log_in(timeout).await?;
-    server
-        .new_client(FEW_CONCURRENT_REQUESTS, None)
-        .map_err(|error| ConnectError::from_error(&error))
+    ApiServer::new(config, None)?.log_in(timeout).await
 }
 
 /// The address, TLS settings, proxy and credentials of an API server. All clients that are created
@@ -151,6 +149,13 @@ impl ApiServer {
             reconnect_count: AtomicU64::default(),
             has_responded: AtomicBool::default(),
         }))
+    }
+
+    /// Runs the login plugin, if the kubeconfig has one, and creates a client.
+    async fn log_in(self: &Arc<Self>, timeout: Duration) -> Result<Client, ConnectError> {
+        self.credentials_provider.log_in(timeout).await?;
+        self.new_client(FEW_CONCURRENT_REQUESTS, None)
+            .map_err(|error| ConnectError::from_error(&error))
     }
 
     /// Checks that the credentials can be loaded and that a client can be created. This sends no

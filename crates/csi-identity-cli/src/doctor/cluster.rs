@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::io::{self, IsTerminal};
 use std::thread;
 use std::time::Duration;
 
@@ -17,7 +18,6 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::observations::{ClusterState, DriverReference, MissingPod};
-use crate::login;
 
 /// The total time allowed for logging in to the API server and for all list requests, which run
 /// concurrently. An interactive login does not count.
@@ -50,38 +50,40 @@ struct ObjectLister {
 /// blocks a thread. So the queries get their own thread, which may run until the process exits.
 pub(super) async fn read_cluster_state(node_name: String) -> Result<ClusterState, String> {
     let (sender, receiver) = oneshot::channel();
-    let (logged_in, login_ended) = oneshot::channel();
     thread::spawn(move || {
         let cluster = match Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime.block_on(query_api_server(&node_name, logged_in)),
+            Ok(runtime) => runtime.block_on(query_api_server(&node_name)),
             Err(error) => Err(error.to_string()),
         };
         let _ = sender.send(cluster);
     });
-    if login::is_interactive() {
-        _ = login_ended.await;
-    }
-    match timeout(API_TIMEOUT + RESULT_GRACE_PERIOD, receiver).await {
+    let limit =
+        if io::stdin().is_terminal() { Duration::MAX } else { API_TIMEOUT + RESULT_GRACE_PERIOD };
+    match timeout(limit, receiver).await {
         Ok(Ok(cluster)) => cluster,
         Ok(Err(_)) => Err("the request failed".to_owned()),
         Err(_) => Err("timed out while getting credentials".to_owned()),
     }
 }
 
-/// Logs in to the API server, lists all relevant objects, and extracts what the diagnosis needs.
-/// Notifies `logged_in` after the login.
-async fn query_api_server(
-    node_name: &str,
-    logged_in: oneshot::Sender<()>,
-) -> Result<ClusterState, String> {
-    let mut deadline = Instant::now() + API_TIMEOUT;
+/// Logs in to the API server, and reads the data about this node.
+async fn query_api_server(node_name: &str) -> Result<ClusterState, String> {
+    let before_login = Instant::now();
     let config = csi_controllers::find_cluster(None, None).map_err(|error| error.to_string())?;
-    let client = login::log_in(config, API_TIMEOUT).await;
-    let client = client.map_err(|error| error.to_string())?;
-    if login::is_interactive() {
-        deadline = Instant::now() + API_TIMEOUT;
-    }
-    _ = logged_in.send(());
+    let read = async |client| {
+        let start = if io::stdin().is_terminal() { Instant::now() } else { before_login };
+        list_objects(client, node_name, start + API_TIMEOUT).await
+    };
+    let result = csi_controllers::read_with_login(config, API_TIMEOUT, read).await;
+    result.map_err(|error| error.to_string())?
+}
+
+/// Lists all relevant objects, and extracts what the diagnosis needs.
+async fn list_objects(
+    client: Client,
+    node_name: &str,
+    deadline: Instant,
+) -> Result<ClusterState, String> {
     let lister = ObjectLister { client, deadline, unchecked: RefCell::default() };
     let has_node_name = format!("metadata.name={node_name}");
     let is_on_node = format!("spec.nodeName={node_name}");

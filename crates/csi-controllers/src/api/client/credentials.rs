@@ -49,6 +49,8 @@ pub(super) struct CredentialsProvider {
     /// The result of the latest attempt to load the API server credentials, or `None` before the
     /// first attempt. The mutex stays locked during an attempt.
     latest_attempt: Arc<Mutex<Option<LoginAttempt>>>,
+    /// Whether a request renews outdated credentials. If not, only [`Self::log_in`] renews them.
+    renews_in_requests: AtomicBool,
 }
 
 /// The token and the client certificate that authenticate a request.
@@ -86,7 +88,34 @@ impl CredentialsProvider {
         }
         let first_attempt =
             user.exec.is_none().then(|| LoginAttempt::new(Ok(Arc::new(configured))));
-        Ok(Self { user, crypto_provider, latest_attempt: Arc::new(Mutex::new(first_attempt)) })
+        Ok(Self {
+            user,
+            crypto_provider,
+            latest_attempt: Arc::new(Mutex::new(first_attempt)),
+            renews_in_requests: AtomicBool::new(true),
+        })
+    }
+
+    pub(super) fn has_login_plugin(&self) -> bool {
+        self.user.exec.is_some()
+    }
+
+    /// Stops requests from running the login plugin, if the plugin could prompt on a terminal.
+    pub(super) fn forbid_prompts_in_requests(&self) {
+        self.renews_in_requests.store(!terminal::has_terminal(), Ordering::Relaxed);
+    }
+
+    /// Returns whether the server has rejected expired credentials that requests may not renew.
+    pub(super) async fn needs_new_login(&self) -> bool {
+        if self.renews_in_requests.load(Ordering::Relaxed) {
+            return false;
+        }
+        let attempt = self.latest_attempt.lock().await;
+        let Some(LoginAttempt { finished_at, result: Ok(credentials) }) = &*attempt else {
+            return false;
+        };
+        credentials.is_rejected.load(Ordering::Relaxed)
+            && credentials.lifetime.is_some_and(|lifetime| finished_at.elapsed() >= lifetime)
     }
 
     /// Runs the login plugin, if the user has one. The plugin is killed after `timeout`, or when
@@ -104,7 +133,7 @@ impl CredentialsProvider {
     pub(super) async fn credentials(&self) -> Result<Arc<Credentials>, ConnectError> {
         let mut latest_attempt = Arc::clone(&self.latest_attempt).lock_owned().await;
         if let Some(attempt) = latest_attempt.as_ref()
-            && attempt.is_reusable()
+            && (attempt.is_reusable() || !self.renews_in_requests.load(Ordering::Relaxed))
         {
             return attempt.result.clone();
         }

@@ -34,6 +34,11 @@ impl Drop for EchoGuard {
     }
 }
 
+/// Returns whether the process has a terminal on which a plugin could prompt.
+pub(super) fn has_terminal() -> bool {
+    read_settings().is_ok()
+}
+
 /// Opens the terminal on which a plugin would prompt, and reads its settings.
 fn read_settings() -> io::Result<(OwnedFd, Termios)> {
     let terminal = if io::stdin().is_terminal() {
