@@ -12,6 +12,7 @@ kind: CSIDriver
 metadata:
   name: disk.example.org
 spec:
+  # Set this to true if the driver implements ControllerPublishVolume.
   attachRequired: false
   podInfoOnMount: false
 ---

@@ -9,6 +9,7 @@ from harness.cluster import NODE, WORK, kubectl, until
 from harness.leftovers import nothing_is_left
 from harness.objects import is_registered
 from harness.pages import ROOT, blocks
+from harness.processes import BUILT
 
 PAGE = ROOT / "docs/guides/agent.md"
 NAME = "disk.example.org"
@@ -21,8 +22,9 @@ def test_volume_is_created_attached_expanded_and_deleted_through_the_deployment(
     save("daemonset.yaml", with_driver(nodes, [f"--node-id={NODE}"], resources={}, **yaml.safe_load(mounts)))
     save("controller.yaml", with_driver(deployment.MANIFEST, []))
     save("volume.yaml", volume)
-    [run_nodes, run_controllers, create, expand, delete] = blocks(PAGE, "console")
+    [verify, run_nodes, run_controllers, create, expand, delete] = blocks(PAGE, "console")
 
+    cluster.output([BUILT / "csi-identity", *verify.removeprefix("$ csi-identity").split()], cwd=WORK)
     follow(run_nodes)
     follow(run_controllers)
     status.wait_for_report(NAME, "four leaders", lambda report: len(report["leaders"]) == 4 and not report["problems"])
@@ -31,6 +33,8 @@ def test_volume_is_created_attached_expanded_and_deleted_through_the_deployment(
     assert (scripted.DIR / "attached" / disk.name).read_text() == NODE
     follow(expand)
     assert disk.stat().st_size == 2 << 30
+    # The scripted driver mounts nothing, and unpublishes only an empty directory.
+    kubectl("exec example -- rm /data/file")
     follow(delete)
     nothing_is_left()
     assert not [*scripted.DIR.glob("volumes/*"), *scripted.DIR.glob("attached/*")]
