@@ -208,14 +208,18 @@ impl Reconciler for AttachmentReconciler {
     }
 
     /// Writes an attach or detach error into the status of the VolumeAttachment. Kubernetes copies
-    /// the error from there into the events of the pod. A restart of the driver causes only an event.
+    /// the error from there into the events of the pod. A restart of the driver causes only an event,
+    /// unless it interrupts the repair of a lost attachment.
     async fn report_failure(&self, id: &ObjectId, step: &'static str, error: &ReconcileError) {
         let ControllerContext { config, events, driver_watch, .. } = &self.context;
         let emit_warning = || {
             let attachment_ref = id.object_reference::<VolumeAttachment>(&());
             events.emit_warning(attachment_ref, "AttachmentFailed", error);
         };
-        if driver_watch.is_caused_by_restart(error) {
+        // During a repair, the status still says `attached`. Only the error tells `status` and the
+        // next leader that the disk may be missing, or may have a new publish context.
+        let is_repair = self.mismatches.lock().get(id) == Some(&AttachmentMismatch::Lost);
+        if driver_watch.is_caused_by_restart(error) && !is_repair {
             emit_warning();
             return;
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use csi_identity::ControllerCapability::{ExpandVolume, ModifyVolume};
 use csi_identity::{Endpoint, Readiness};
 use serde_json::json;
-use tokio::io::copy_bidirectional;
+use tokio::io::{self, AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
@@ -13,13 +13,24 @@ use tokio::time::sleep;
 use crate::expansion::start_resizer_with_capabilities;
 use crate::fake_driver::DRIVER_NAME;
 use crate::group_snapshots::start_with_group_snapshot;
-use crate::shared_volumes::start_with_attachment;
+use crate::replaced_objects::run_until_attached;
+use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::snapshots::start_snapshotter;
 use crate::{TestCluster, eventually};
 
 /// Puts a relay between the controllers and the driver. Aborting the returned task looks like a
 /// crash of the driver.
 fn start_relay(cluster: &mut TestCluster) -> JoinHandle<()> {
+    start_relay_with(cluster, |mut client, mut driver| async move {
+        _ = copy_bidirectional(&mut client, &mut driver).await;
+    })
+}
+
+/// Starts a relay that passes each connection to `forward`, together with one to the driver.
+fn start_relay_with<F: Future<Output = ()> + Send + 'static>(
+    cluster: &mut TestCluster,
+    forward: fn(UnixStream, UnixStream) -> F,
+) -> JoinHandle<()> {
     let driver_socket = cluster.directory.path().join("csi.sock");
     let socket = cluster.directory.path().join("relay.sock");
     _ = std::fs::remove_file(&socket);
@@ -28,11 +39,33 @@ fn start_relay(cluster: &mut TestCluster) -> JoinHandle<()> {
     tokio::spawn(async move {
         let mut connections = JoinSet::new();
         loop {
-            let (mut client, _) = listener.accept().await.unwrap();
-            let mut driver = UnixStream::connect(&driver_socket).await.unwrap();
-            connections.spawn(async move { copy_bidirectional(&mut client, &mut driver).await });
+            let (client, _) = listener.accept().await.unwrap();
+            let driver = UnixStream::connect(&driver_socket).await.unwrap();
+            connections.spawn(forward(client, driver));
         }
     })
+}
+
+/// Forwards a connection, and closes it before the first HTTP/2 frame with the ID of a snapshot.
+async fn forward_until_snapshot_id(mut client: UnixStream, mut driver: UnixStream) {
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_driver, mut to_driver) = driver.split();
+    let responses = async {
+        loop {
+            let mut header = [0; 9];
+            from_driver.read_exact(&mut header).await?;
+            let mut payload = vec![0; u16::from_be_bytes([header[1], header[2]]).into()];
+            from_driver.read_exact(&mut payload).await?;
+            if String::from_utf8_lossy(&payload).contains("id of snapshot") {
+                return io::Result::Ok(());
+            }
+            to_client.write_all(&[&header[..], &payload].concat()).await?;
+        }
+    };
+    tokio::select! {
+        _ = copy(&mut from_client, &mut to_driver) => {}
+        _ = responses => {}
+    }
 }
 
 fn assert_no_status_had_an_error(cluster: &TestCluster, plural: &str) {
@@ -102,4 +135,40 @@ async fn a_snapshot_that_uploads_while_the_driver_restarts_never_shows_an_error(
         eventually("the snapshot is ready", is_ready).await;
         assert_no_status_had_an_error(&cluster, contents);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_after_the_headers_of_a_response_leaves_the_outcome_unknown() {
+    let mut cluster = start_snapshotter(|_| {}).await;
+    start_relay_with(&mut cluster, forward_until_snapshot_id);
+    cluster.run_controllers();
+    eventually("a retry", || cluster.driver.call_count("CreateSnapshot") > 1).await;
+    let history = cluster.api.history("volumesnapshotcontents");
+    let mut marks: Vec<_> =
+        history.iter().map(|content| content.to_string().contains("being-created")).collect();
+    marks.dedup();
+    assert_eq!(marks, [false, true]);
+    assert_no_status_had_an_error(&cluster, "volumesnapshotcontents");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reattach_that_a_crash_interrupts_is_repeated_by_the_next_leader() {
+    let mut cluster = start_with_attachment().await;
+    cluster.options.cluster.as_mut().unwrap().reconcile_sync = Duration::from_secs(1);
+    let relay = start_relay(&mut cluster);
+    let controllers = run_until_attached(&cluster).await;
+    let outdated = json!({"status": {"attachmentMetadata": {"node": "outdated"}}});
+    cluster.api.patch("volumeattachments", "a", &outdated);
+    cluster.driver.block_calls();
+    cluster.driver.detach_without_call("data");
+    eventually("the reattach", || cluster.driver.call_count("ControllerPublishVolume") == 2).await;
+    relay.abort();
+    cluster.wait_for_event("ControllerHealth", "paused").await;
+    controllers.abort();
+    cluster.driver.attach_without_call("data", "id of node-1");
+    cluster.driver.unblock_calls();
+    start_relay(&mut cluster);
+    cluster.run_controllers();
+    let repaired = json!({"attached": true, "attachmentMetadata": {"node": "id of node-1"}});
+    eventually("the new publish context", || attachment(&cluster)["status"] == repaired).await;
 }

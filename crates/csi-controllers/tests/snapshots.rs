@@ -386,3 +386,39 @@ async fn a_timeout_has_the_usual_code_in_the_metrics_and_the_usual_words_in_the_
     let error = || content(&cluster)["status"]["error"].to_string();
     eventually("the status shows the timeout", || error().contains("timed out after 2s")).await;
 }
+
+/// An earlier release made such an import ready without the label of a member.
+#[tokio::test(start_paused = true)]
+async fn a_ready_import_with_a_group_annotation_stays_if_the_driver_reports_its_group() {
+    let cluster = start_snapshotter(|content| {
+        content["spec"]["source"] = json!({"snapshotHandle": "id of old"});
+        content["status"] = json!({"snapshotHandle": "id of old", "readyToUse": true});
+        content["metadata"]["finalizers"] = json!([FINALIZER]);
+        content["metadata"]["annotations"] =
+            json!({"groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle": "group"});
+    })
+    .await;
+    cluster.driver.add_snapshot("old");
+    cluster.driver.add_snapshot_to_group("old");
+    delete_snapshot(&cluster);
+    cluster.run_controllers();
+    eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
+    assert_eq!(cluster.driver.snapshot_names(), ["old"]);
+    cluster.wait_for_event("PossibleLeak", "belongs to a group snapshot").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lasting_conflict_is_reported_with_the_usual_words() {
+    let cluster = start_snapshotter(|content| {
+        content["metadata"]["finalizers"] = json!([FINALIZER]);
+    })
+    .await;
+    cluster.api.inject_fault(InjectedFault {
+        request: "PATCH volumesnapshotcontents",
+        status: 409,
+        times: usize::MAX,
+        applies_request: false,
+    });
+    cluster.run_controllers();
+    cluster.wait_for_event("SnapshotCreationFailed", "the object has been modified").await;
+}

@@ -22,8 +22,8 @@ pub(crate) enum ReconcileError {
     #[error("the object was deleted")]
     ObjectDeleted,
     /// Another client has changed the object at the same time. The controller retries almost
-    /// immediately.
-    #[error("the object has changed")]
+    /// immediately. Backup tools recognize a transient error by these words of the API server.
+    #[error("the object has been modified")]
     Conflict,
     /// It is too early for the next attempt to reconcile the object, because a backoff or a delay
     /// has not ended.

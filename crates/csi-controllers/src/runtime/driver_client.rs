@@ -277,7 +277,10 @@ impl DriverClient {
             Ok(Ok(Err(status))) if start.elapsed() >= call_timeout => {
                 (Code::DeadlineExceeded, format!("{}: {}", timed_out(), status.message()))
             }
-            Ok(Ok(Err(status))) if status.code() == Code::Unavailable && !has_response => {
+            // tonic reports UNKNOWN if the connection breaks after the headers of the response.
+            Ok(Ok(Err(status)))
+                if matches!(status.code(), Code::Unavailable | Code::Unknown) && !has_response =>
+            {
                 return Err(record_unreachable_driver(status.message()));
             }
             Ok(Ok(Err(status))) => (status.code(), status.message().to_owned()),

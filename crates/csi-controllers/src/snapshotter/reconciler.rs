@@ -25,7 +25,9 @@ use tonic::Code;
 
 use super::driver_calls::{self, SnapshotHandle, SnapshotResponse, SourceVolumes};
 use super::group_readiness::UnreadyGroupCache;
-use super::kind_names::{GROUP_SNAPSHOT_NAMES, IMPORTED_MEMBER_LABEL, SINGLE_SNAPSHOT_NAMES};
+use super::kind_names::{
+    GROUP_MEMBER_ANNOTATION, GROUP_SNAPSHOT_NAMES, IMPORTED_MEMBER_LABEL, SINGLE_SNAPSHOT_NAMES,
+};
 use super::snapshot_content::{SnapshotOrigin, SnapshotStep};
 use crate::api::error::ReconcileError;
 use crate::api::metadata::set_custom_resource_finalizer;
@@ -317,6 +319,15 @@ impl SnapshotReconciler {
         handle: SnapshotHandle<'_>,
     ) -> Result<(), ReconcileError> {
         self.check_driver()?;
+        // An import with this annotation lacks the label of a member if an earlier release has made
+        // it ready, so the driver has to say whether the snapshot belongs to a group.
+        if content.annotations().contains_key(GROUP_MEMBER_ANNOTATION)
+            && let Some(response) = self.find_existing(content, handle.clone()).await?
+            && !response.snapshot.group_snapshot_id.is_empty()
+        {
+            self.report_kept_member(content);
+            return Ok(());
+        }
         // A missing Secret is an error. Without the Secret, a driver could search another account,
         // find nothing to delete, and return success.
         let secret_ref = content.secret_ref();
