@@ -1,9 +1,11 @@
 """Caches the Kubernetes objects of all seeds with one watch for each kind, which is much cheaper than polling."""
 
 import threading
+import time
 from collections import defaultdict
+from collections.abc import Iterator
 
-from controllers.api import KINDS, Api, Json, field
+from controllers.api import KINDS, Api, ApiError, Json, field
 from controllers.comparison.signs import signs_of
 from harness.processes import Failure
 
@@ -24,6 +26,18 @@ IGNORED_EVENT_SOURCES = ["persistentvolume-controller", "volume_expand", "snapsh
 class AllNamespaces(Api):
     def path(self, kind: str, name: str = "") -> str:
         return super().path(kind, name).replace(f"/namespaces/{self.namespace}", "")
+
+    def watch_when_ready(self, kind: str, version: str) -> Iterator[Json]:
+        """Watches a kind. Retries after a 429, which the API server returns while it fills the cache of a new CRD."""
+        deadline = time.monotonic() + 60
+        while True:
+            try:
+                yield from self.watch(kind, version)
+                return
+            except ApiError as error:
+                if error.status != 429 or time.monotonic() > deadline:
+                    raise
+            time.sleep(0.2)
 
 
 class Mirror:
@@ -60,7 +74,7 @@ class Mirror:
     def _follow(self, kind: str) -> None:
         api, version = AllNamespaces(), ""
         while True:
-            for event in api.watch(kind, version):
+            for event in api.watch_when_ready(kind, version):
                 if event["type"] == "ERROR":
                     raise Failure(f"cannot watch {kind}: {event['object']['message']}")
                 version = event["object"]["metadata"]["resourceVersion"]
