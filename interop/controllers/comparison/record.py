@@ -87,7 +87,8 @@ class Recorder:
                     self._placeholders[sha256(f"{uid}{disk}".encode()).hexdigest()] = f"<{disk} in {name}>"
 
     def _normalize(self, value: Any, key: str = "") -> Any:
-        if key == "resourceVersion":
+        # The annotation changes with each renewal of a Lease, so a record with its value would never settle.
+        if key in ("resourceVersion", "csi-identity/renewed-by"):
             return "<version>"
         if isinstance(value, dict):
             fields = cast(Json, value).items()
