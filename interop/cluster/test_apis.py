@@ -132,7 +132,7 @@ def test_pvc_with_a_volume_attributes_class_that_cannot_be_read(driver):
     # As the scheduler does for a pod
     kubectl(f"annotate pvc data volume.kubernetes.io/selected-node={NODE}")
     if has_field_but_no_api:
-        wait_for_event("data", needs("volumeattributesclasses", "1.34"))
+        wait_for_event("data", needs("volumeattributesclasses", "1.34") + ", or 1.31 with storage.k8s.io/v1beta1")
         cluster.restart_part("apiserver", usual_command)
     elif cluster.version.is_before("1.29"):
         # The API server drops the field.
@@ -140,6 +140,35 @@ def test_pvc_with_a_volume_attributes_class_that_cannot_be_read(driver):
     else:
         wait_for_event("data", "VolumeAttributesClass gold does not exist")
     delete_volumes(driver)
+
+
+@pytest.mark.needs_kubernetes("1.31", reason="VolumeAttributesClasses of v1beta1")
+def test_pvc_changes_its_volume_attributes_class_with_the_beta_or_stable_api(driver):
+    version = "storage.k8s.io/v1"
+    if cluster.version.is_before("1.34"):
+        version += "beta1"
+        gate = "--feature-gates=VolumeAttributesClass=true"
+        cluster.restart_part("apiserver", f"{cluster.commands['apiserver']} {gate} --runtime-config={version}=true")
+        cluster.restart_part("controllers", f"{cluster.commands['controllers']} {gate}")
+    for name, speed in [("silver", "1"), ("gold", "2")]:
+        fields = {"metadata": {"name": name}, "driverName": NAME, "parameters": {"speed": speed}}
+        api(f"/apis/{version}/volumeattributesclasses", fields)
+
+    def current_class():
+        return get("data")["status"].get("currentVolumeAttributesClassName")
+
+    create_pvc("data", volumeAttributesClassName="silver")
+    kubectl(f"annotate pvc data volume.kubernetes.io/selected-node={NODE}")
+    until("the PVC has its first class", lambda: current_class() == "silver", 120)
+    driver.fail(INTERNAL, "ControllerModifyVolume")
+    kubectl("""patch pvc data --patch '{"spec": {"volumeAttributesClassName": "gold"}}'""")
+    wait_for_event("data", "as the test wants it")
+    driver.work("ControllerModifyVolume")
+    until("the PVC has its second class", lambda: current_class() == "gold", 60)
+    assert volume_of("data")["spec"]["volumeAttributesClassName"] == "gold"
+    delete_volumes(driver)
+    expect_no_complaint()
+    cluster.stop()
 
 
 def test_snapshots_begin_to_work_when_their_crds_are_installed(driver):

@@ -676,7 +676,9 @@ fn missing_api_response(server: &FakeApiServer, path: &RequestPath<'_>) -> Optio
         return Some((StatusCode::NOT_FOUND, "404 page not found\n").into_response());
     }
     let message = "the server could not find the requested resource";
-    server.hides_api(path.plural).then(|| error_response(404, "NotFound", message))
+    let versioned_resource = format!("{}/{}", path.group_version, path.plural);
+    let is_missing = server.hides_api(path.plural) || server.hides_api(&versioned_resource);
+    is_missing.then(|| error_response(404, "NotFound", message))
 }
 
 /// Serves one request to the fake API server, and applies the faults that the test has injected.

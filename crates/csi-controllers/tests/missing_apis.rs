@@ -90,6 +90,26 @@ async fn a_pvc_that_needs_an_api_which_the_cluster_does_not_serve_gets_an_event_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_volume_attributes_class_is_read_as_v1beta1_if_the_cluster_has_no_v1() {
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    cluster.set_flags("--retry-interval-max=50ms");
+    let v1 = "storage.k8s.io/v1/volumeattributesclasses";
+    cluster.api.remove_api(v1);
+    cluster.api.remove_api("storage.k8s.io/v1beta1");
+    cluster.run_controllers();
+    cluster.create_pvc("data", &[("volumeAttributesClassName", json!("gold"))]);
+    cluster.wait_for_event("ProvisioningFailed", "or 1.31 with storage.k8s.io/v1beta1").await;
+
+    cluster.api.clear_faults();
+    cluster.api.remove_api(v1);
+    cluster.wait_for_event("ProvisioningFailed", "VolumeAttributesClass gold does not exist").await;
+    let driver = cluster.api.get("storageclasses", "disk").unwrap()["provisioner"].take();
+    let class = json!({"metadata": {"name": "gold"}, "driverName": driver});
+    cluster.api.put("volumeattributesclasses", class);
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pvc_fails_while_the_csinodes_api_is_missing_and_is_provisioned_once_the_api_is_served() {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.set_flags("--retry-interval-max=50ms");

@@ -14,12 +14,13 @@ const MISSING_API_CAUSE: &str = "MissingAPI";
 
 /// The Kubernetes version that introduced each API, for the APIs that Kubernetes 1.13 (the first
 /// with CSI 1.0) lacks. Each entry has the API version, the resource and the Kubernetes version.
-const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 5] = [
+const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 6] = [
     ("coordination.k8s.io/v1", "leases", "1.14"),
     ("storage.k8s.io/v1", "csinodes", "1.17"),
     ("storage.k8s.io/v1", "csidrivers", "1.18"),
     ("storage.k8s.io/v1", "csistoragecapacities", "1.24"),
     ("storage.k8s.io/v1", "volumeattributesclasses", "1.34"),
+    ("storage.k8s.io/v1beta1", "volumeattributesclasses", "1.31"),
 ];
 
 /// The API groups whose CRDs are part of external-snapshotter.
@@ -33,7 +34,7 @@ const SNAPSHOT_GROUPS: [&str; 2] = ["snapshot.storage.k8s.io", "groupsnapshot.st
 pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> {
     let (api, plural) = parse_resource_path(path)?;
     let group = api.split('/').next().unwrap_or_default();
-    if !is_unknown_api_response(body, group) {
+    if !is_unknown_api_response(body, &api) {
         return None;
     }
     let known_version = MIN_KUBERNETES_VERSIONS
@@ -74,17 +75,17 @@ pub(crate) fn is_missing_api(status: &Status) -> bool {
 ///
 /// The server returns plain text for an unknown group, and a Status for an unknown resource in a
 /// known group. The Status for a missing object or namespace differs, because it contains a name.
-fn is_unknown_api_response(body: &[u8], group: &str) -> bool {
+fn is_unknown_api_response(body: &[u8], api: &str) -> bool {
     match serde_json::from_slice::<Status>(body) {
         Ok(status) => {
             status.message == "the server could not find the requested resource"
                 && status.details.is_none_or(|details| details.name.is_empty())
         }
-        // Gateways that are written in Go return the same text. Every cluster has these two groups,
+        // Gateways that are written in Go return the same text. Every cluster has these two APIs,
         // so for them the text comes from a gateway.
         Err(_) => {
             body.trim_ascii() == b"404 page not found"
-                && !["storage.k8s.io", "coordination.k8s.io"].contains(&group)
+                && !["storage.k8s.io/v1", "coordination.k8s.io/v1"].contains(&api)
         }
     }
 }

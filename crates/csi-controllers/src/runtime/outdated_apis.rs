@@ -40,8 +40,8 @@ const ATTRIBUTES_CLASSES: RequiredApi = RequiredApi {
     feature: "VolumeAttributesClasses",
     group: "storage.k8s.io",
     plural: "volumeattributesclasses",
-    supported_versions: &["v1"],
-    older_versions: &["v1beta1", "v1alpha1"],
+    supported_versions: &["v1", "v1beta1"],
+    older_versions: &["v1alpha1"],
 };
 const CAPACITIES: RequiredApi = RequiredApi {
     feature: "CSIStorageCapacities",
