@@ -45,7 +45,6 @@ use crate::runtime::shared_watches::SharedWatches;
 use crate::runtime::stuck_detection::StuckDetector;
 use crate::volumes::capacity_changes::CapacityChanges;
 use crate::volumes::driver_info::DriverInfo;
-use crate::volumes::migration::InTreePlugin;
 use crate::{Controller, attacher, resizer, snapshotter};
 
 /// How long a leader waits for its running driver calls when the process shuts down. By default, a
@@ -240,12 +239,6 @@ impl ControllerSupervisor {
                 node,
                 "controllers started"
             );
-            if let Some(Err(limitation)) =
-                driver.in_tree_plugin().map(InTreePlugin::check_supported)
-                && controllers != [Controller::Snapshotter]
-            {
-                tracing::warn!("{limitation}");
-            }
             if driver.has_capability(ControllerCapability::GetNodeInfo) {
                 tracing::warn!(
                     "the driver declares GET_NODE_INFO, but our controllers never call ControllerGetNodeInfo; \

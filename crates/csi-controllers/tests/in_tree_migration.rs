@@ -37,8 +37,15 @@ async fn request_attach_and_expansion(cluster: &TestCluster, driver: &str) {
     let source = json!({"persistentVolumeName": cluster.pvc("data")["spec"]["volumeName"]});
     let spec = json!({"attacher": driver, "nodeName": "node-1", "source": source});
     cluster.api.put("volumeattachments", json!({"metadata": {"name": "a"}, "spec": spec}));
+    request_expansion(cluster, driver);
+}
+
+/// Raises the size of the PVC `data` to 2 GiB, and assigns the expansion to `resizer`.
+fn request_expansion(cluster: &TestCluster, resizer: &str) {
+    let metadata = json!({"annotations": {"volume.kubernetes.io/storage-resizer": resizer}});
     let spec = json!({"resources": {"requests": {"storage": "2Gi"}}});
-    let patch = json!({"spec": spec, "status": {"capacity": {"storage": "1Gi"}}});
+    let patch =
+        json!({"metadata": metadata, "spec": spec, "status": {"capacity": {"storage": "1Gi"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &patch);
 }
 
@@ -110,27 +117,32 @@ async fn if_an_ebs_pv_is_recreated_for_a_new_disk_its_old_volume_attachment_neve
 }
 
 #[tokio::test(start_paused = true)]
-async fn volumes_of_an_unsupported_in_tree_plugin_get_a_warning_event_and_no_driver_call() {
-    let driver = "cinder.csi.openstack.org";
-    let plugin = "kubernetes.io/cinder";
+async fn in_tree_objects_that_cannot_be_translated_get_a_warning_event_and_no_driver_call() {
+    let driver = "ebs.csi.aws.com";
+    let plugin = "kubernetes.io/aws-ebs";
     let cluster = start_with_in_tree_pvc(driver, plugin).await;
-    cluster.wait_for_event("ProvisioningFailed", "keep the upstream").await;
+    cluster.api.patch(
+        "storageclasses",
+        "disk",
+        &json!({"parameters": {"zone": "a", "zones": "b"}}),
+    );
+    cluster.wait_for_event("ProvisioningFailed", "expected only one of zone").await;
     let pv = json!({
         "metadata": {"name": "old", "annotations": {"pv.kubernetes.io/provisioned-by": plugin}},
         "spec": {
             "capacity": {"storage": "1Gi"},
-            "cinder": {"volumeID": "1"},
+            "awsElasticBlockStore": {"volumeID": "aws://1"},
             "claimRef": cluster.pvc("data")["metadata"],
             "persistentVolumeReclaimPolicy": "Delete",
         },
     });
     cluster.api.put("persistentvolumes", pv);
     request_attach_and_expansion(&cluster, driver).await;
-    cluster.wait_for_event("AttachmentFailed", "keep the upstream").await;
-    cluster.wait_for_event("VolumeResizeFailed", "keep the upstream").await;
+    cluster.wait_for_event("AttachmentFailed", "expected a volume ID").await;
+    cluster.wait_for_event("VolumeResizeFailed", "expected a volume ID").await;
     cluster.api.delete("volumeattachments", "a");
     cluster.delete_pvc("data");
-    cluster.wait_for_event("VolumeFailedDelete", "keep the upstream").await;
+    cluster.wait_for_event("VolumeFailedDelete", "expected a volume ID").await;
     for call in
         ["CreateVolume", "ControllerPublishVolume", "ControllerExpandVolume", "DeleteVolume"]
     {
@@ -150,4 +162,61 @@ async fn a_pvc_of_an_in_tree_plugin_is_provisioned_only_after_its_migration() {
     assert_eq!(cluster.driver.call_count("CreateVolume"), 0);
     annotate("pv.kubernetes.io/migrated-to", "ebs.csi.aws.com");
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_in_tree_volume_is_expanded_only_after_kubernetes_has_assigned_that_to_the_driver() {
+    let driver = "pxd.portworx.com";
+    let plugin = "kubernetes.io/portworx-volume";
+    let cluster = start_with_in_tree_pvc(driver, plugin).await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    request_expansion(&cluster, plugin);
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+    assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 0);
+    request_expansion(&cluster, driver);
+    cluster.wait_for_event("VolumeResizeSuccessful", "2Gi").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_of_the_in_tree_portworx_plugin_is_deleted_with_the_secret_of_its_storage_class() {
+    let cluster = start_with_in_tree_pvc("pxd.portworx.com", "kubernetes.io/portworx-volume").await;
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    let metadata = json!({"name": "login", "namespace": "default"});
+    cluster.api.put("secrets", json!({"metadata": metadata, "data": {"token": "YWJj"}}));
+    let parameters = json!({
+        "openstorage.io/auth-secret-name": "login",
+        "openstorage.io/auth-secret-namespace": "default",
+    });
+    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+    // The in-tree plugin did not write this annotation.
+    let annotations = json!({"volume.kubernetes.io/provisioner-deletion-secret-name": null});
+    let pv_name = cluster.pvc("data")["spec"]["volumeName"].take();
+    let patch = json!({"metadata": {"annotations": annotations}});
+    cluster.api.patch("persistentvolumes", pv_name.as_str().unwrap(), &patch);
+    cluster.delete_pvc_and_wait("data").await;
+    assert_eq!(cluster.driver.last_secrets()["token"], "abc");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_vsphere_disk_is_reported_as_leaked_only_if_the_existing_pv_has_another_path() {
+    for (path, is_leaked) in [("[d] new.vmdk", false), ("[d] other.vmdk", true)] {
+        let cluster =
+            start_with_in_tree_pvc("csi.vsphere.vmware.com", "kubernetes.io/vsphere-volume").await;
+        cluster.driver.edit_created_volumes(|volume| {
+            volume.volume_context.insert("initialvolumefilepath".into(), "[d] new.vmdk".into());
+        });
+        cluster.driver.block_calls();
+        eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
+        let uid = cluster.pvc("data")["metadata"]["uid"].take();
+        let name = format!("pvc-{}", uid.as_str().unwrap());
+        let spec = json!({
+            "claimRef": {"namespace": "default", "name": "data", "uid": uid},
+            "vsphereVolume": {"volumePath": path},
+        });
+        cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+        cluster.driver.unblock_calls();
+        cluster.let_controllers_react_to("persistentvolumeclaims").await;
+        let events = cluster.api.list("events");
+        assert_eq!(events.iter().any(|event| event["reason"] == "PossibleLeak"), is_leaked);
+    }
 }

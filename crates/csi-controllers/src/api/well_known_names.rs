@@ -53,6 +53,8 @@ pub(crate) const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected
 pub(crate) const BIND_COMPLETED_ANNOTATION: &str = "pv.kubernetes.io/bind-completed";
 /// The PV annotation that names the driver that has created the volume.
 pub(crate) const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
+/// The annotation on a PVC that names the plugin or CSI driver that has to expand the volume.
+pub(crate) const RESIZER_ANNOTATION: &str = "volume.kubernetes.io/storage-resizer";
 /// The annotation on an in-tree PVC or PV that names the CSI driver that now manages the volume.
 pub(crate) const MIGRATED_TO_ANNOTATION: &str = "pv.kubernetes.io/migrated-to";
 /// The PV annotations with the name and namespace of the Secret for DeleteVolume. Both are always

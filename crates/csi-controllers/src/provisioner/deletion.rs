@@ -331,12 +331,19 @@ impl DeletionReconciler {
         if pv.annotations().contains_key(secret_name_annotation) {
             return Ok(secrets::secret_ref_from_annotations(pv, DELETION_SECRET_ANNOTATIONS));
         }
-        // Releases of external-provisioner before 3.2 did not write the annotations.
+        // In-tree plugins and external-provisioner before 3.2 did not write the annotations.
         let Some(spec) = &pv.spec else { return Ok(None) };
         let class_name = spec.storage_class_name.as_ref().filter(|name| !name.is_empty());
         let Some(class_name) = class_name else { return Ok(None) };
         let class_api = Api::<StorageClass>::all(self.context.client.clone());
-        let class = class_api.get_opt(class_name).await?.unwrap_or_default();
+        let mut class = class_api.get_opt(class_name).await?.unwrap_or_default();
+        // The translation can change the Secret. It fails only for zones, which do not matter here.
+        if spec.csi.is_none()
+            && let Some(plugin) = self.context.driver.in_tree_plugin_named(&class.provisioner)
+            && let Ok(translated_class) = plugin.storage_class_to_csi(class.clone())
+        {
+            class = translated_class;
+        }
         let claim_ref = spec.claim_ref.clone().unwrap_or_default();
         let values = PlaceholderValues {
             pv_name: &pv.name_any(),

@@ -164,19 +164,14 @@ fn managed_volume_id<'a>(pv: &'a PersistentVolume, driver: &DriverInfo) -> Optio
     if !driver.may_manage_pv(pv) {
         return None;
     }
-    let spec = pv.spec.as_ref()?;
-    // We do not translate these three kinds of in-tree PVs. Cinder and Portworx use the same IDs in
-    // CSI PVs. A vSphere path matches no CSI PV that has a UUID.
-    let untranslated_ids = [
-        spec.csi.as_ref().map(|csi| &csi.volume_handle),
-        spec.cinder.as_ref().map(|cinder| &cinder.volume_id),
-        spec.portworx_volume.as_ref().map(|portworx| &portworx.volume_id),
-        spec.vsphere_volume.as_ref().map(|vsphere| &vsphere.volume_path),
-    ];
-    if let Some(id) = untranslated_ids.into_iter().flatten().next() {
-        return Some(id.into());
+    if let Some(csi) = &pv.spec.as_ref()?.csi {
+        return Some(csi.volume_handle.as_str().into());
     }
-    let translated_source = csi_source(pv).ok()?.into_owned();
+    // An unbound PV needs its volume too, but the translation for Azure File can need the namespace
+    // of a PVC. Any namespace gives the same disk key.
+    let mut bound_pv = pv.clone();
+    bound_pv.spec.as_mut()?.claim_ref.get_or_insert_default().namespace = Some("default".into());
+    let translated_source = csi_source(&bound_pv).ok()?.into_owned();
     Some(translated_source.volume_handle.into())
 }
 
@@ -208,6 +203,11 @@ fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
         // Only the disk name is compared, because an in-tree PV has no project and perhaps no zone.
         Some(InTreePlugin::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
         Some(InTreePlugin::AzureDisk) => volume_id.to_lowercase().into(),
+        // The resource group is optional, and the parts after the share differ for each PV.
+        Some(InTreePlugin::AzureFile) => match Vec::from_iter(volume_id.split('#'))[..] {
+            [_, account, share, ..] if !account.is_empty() => format!("{account}#{share}").into(),
+            _ => volume_id.into(),
+        },
         _ => volume_id.into(),
     }
 }
@@ -254,6 +254,23 @@ mod tests {
             let driver = DriverInfo { name: driver_name.into(), ..DriverInfo::example() };
             let pv = serde_json::from_value(json!({"spec": spec})).unwrap();
             assert_eq!(managed_volume_id(&pv, &driver).as_deref(), Some("disk"), "{spec}");
+        }
+    }
+
+    #[test]
+    fn an_unbound_in_tree_azure_file_pv_matches_each_volume_id_of_its_share() {
+        let driver = DriverInfo { name: "file.csi.azure.com".into(), ..DriverInfo::example() };
+        let source =
+            json!({"secretName": "azure-storage-account-shop-secret", "shareName": "data"});
+        let pv = serde_json::from_value(json!({"spec": {"azureFile": source}})).unwrap();
+        let own_id = managed_volume_id(&pv, &driver).unwrap();
+        for (id, is_same) in [
+            ("group#shop#data", true),
+            ("#shop#data#other-pv#team", true),
+            ("#shop#logs", false),
+            ("#bank#data", false),
+        ] {
+            assert_eq!(disk_key(&driver, &own_id) == disk_key(&driver, id), is_same, "{id}");
         }
     }
 

@@ -46,6 +46,7 @@ use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::pagination;
 use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
+use crate::api::well_known_names::RESIZER_ANNOTATION;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
 use crate::runtime::managed_pvcs::{ManagedPvcs, pv_name};
@@ -127,7 +128,14 @@ impl Reconciler for ExpansionReconciler {
         let pvc = repaired_pvc.as_ref().unwrap_or(pvc);
         let has_controller_expansion = driver.has_capability(ControllerCapability::ExpandVolume);
         let Some(size) = next_target_size(pvc, pv, has_controller_expansion) else { return Ok(()) };
-        // This check fails for the kinds of in-tree PVs that need the upstream sidecar.
+        // While the migration of a plugin is off, Kubernetes itself expands the plugin's volumes.
+        let is_in_tree = pv.spec.as_ref().is_some_and(|spec| spec.csi.is_none());
+        if is_in_tree && pvc.annotations().get(RESIZER_ANNOTATION) != Some(&driver.name) {
+            return Err(ReconcileError::Pending(
+                "Kubernetes has not assigned the expansion to the driver",
+            ));
+        }
+        // This check fails for an in-tree PV that cannot be translated.
         csi_conversion::csi_source(pv)?;
         // If the kubelet has rejected this size, an immediate retry would only fail again, and the
         // user would hardly see the kubelet's reason.

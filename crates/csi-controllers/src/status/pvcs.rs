@@ -15,12 +15,10 @@ use super::waiting::{ObservedWait, Operation, StuckAfter};
 use crate::api::quantity;
 use crate::api::snapshot_types::SNAPSHOT_API_GROUP;
 use crate::api::well_known_names::{
-    CLONE_FINALIZER, MIGRATED_TO_ANNOTATION, PROVISIONER_ANNOTATIONS, SELECTED_NODE_ANNOTATION,
-    STORAGE_CLASS_ANNOTATION,
+    CLONE_FINALIZER, MIGRATED_TO_ANNOTATION, PROVISIONER_ANNOTATIONS, RESIZER_ANNOTATION,
+    SELECTED_NODE_ANNOTATION, STORAGE_CLASS_ANNOTATION,
 };
 
-/// The annotation of a PVC in which Kubernetes names the driver that has to expand the volume.
-const RESIZER_ANNOTATION: &str = "volume.kubernetes.io/storage-resizer";
 const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 /// The part of the scheduler's message which says that a node has too little storage capacity. The
 /// scheduler reports this only for nodes that pass its other checks for the pod.

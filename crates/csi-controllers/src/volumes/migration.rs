@@ -5,13 +5,20 @@
 
 mod aws;
 mod azure;
+mod azure_file;
+mod cinder;
 mod gce;
+mod portworx;
+mod vsphere;
 mod zones;
+
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeSpec,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// A volume plugin that was part of Kubernetes until a CSI driver replaced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,16 +74,6 @@ impl InTreePlugin {
         }
     }
 
-    /// Checks that the PVs and StorageClasses of this in-tree plugin can be translated to CSI.
-    ///
-    /// The supported plugins are AWS EBS, GCE Persistent Disk and Azure Disk.
-    pub(crate) fn check_supported(self) -> Result<(), String> {
-        match self {
-            Self::AwsEbs | Self::GcePd | Self::AzureDisk => Ok(()),
-            _ => Err(self.unsupported_error()),
-        }
-    }
-
     /// Translates the parameters and allowed topologies of an in-tree StorageClass for the driver.
     ///
     /// The `provisioner` field keeps the name of the in-tree plugin.
@@ -88,10 +85,13 @@ impl InTreePlugin {
             Self::AwsEbs => aws::storage_class_to_csi(&mut class)?,
             Self::GcePd => gce::storage_class_to_csi(&mut class)?,
             Self::AzureDisk => azure::storage_class_to_csi(&mut class)?,
-            _ => return Err(self.unsupported_error()),
+            Self::AzureFile => {}
+            Self::Cinder => cinder::storage_class_to_csi(&mut class),
+            Self::Portworx => portworx::storage_class_to_csi(&mut class),
+            Self::Vsphere => vsphere::storage_class_to_csi(&mut class),
         }
-        // Azure's driver reads `fsType` itself.
-        if self != Self::AzureDisk {
+        // The other drivers get `fsType` as a parameter.
+        if matches!(self, Self::AwsEbs | Self::GcePd | Self::Cinder | Self::Vsphere) {
             move_fs_type_to_csi_parameter(&mut class);
         }
         Ok(class)
@@ -106,7 +106,10 @@ impl InTreePlugin {
             Self::AwsEbs => aws::take_as_csi_source(&pv.metadata, spec)?,
             Self::GcePd => gce::take_as_csi_source(&pv.metadata, spec)?,
             Self::AzureDisk => azure::take_as_csi_source(spec)?,
-            _ => return Err(self.unsupported_error()),
+            Self::AzureFile => azure_file::take_as_csi_source(&pv.metadata, spec)?,
+            Self::Cinder => cinder::take_as_csi_source(&pv.metadata, spec)?,
+            Self::Portworx => portworx::take_as_csi_source(&pv.metadata, spec)?,
+            Self::Vsphere => vsphere::take_as_csi_source(&pv.metadata, spec)?,
         };
         check_handle_not_empty(&source.volume_handle)?;
         let driver = self.csi_driver_name().into();
@@ -117,10 +120,9 @@ impl InTreePlugin {
     /// Translates a new CSI PV into an in-tree PV. The provisioner must create an in-tree PV if the
     /// StorageClass names an in-tree plugin.
     ///
-    /// Secret references and most attributes are lost, because in-tree sources have no fields for
+    /// Most Secret references and attributes are lost, because in-tree sources have no fields for
     /// them.
     pub(crate) fn pv_from_csi(self, mut pv: PersistentVolume) -> Result<PersistentVolume, String> {
-        self.check_supported()?;
         let driver_name = self.csi_driver_name();
         let spec = pv.spec.get_or_insert_default();
         let Some(source) = spec.csi.take().filter(|source| source.driver == driver_name) else {
@@ -131,7 +133,10 @@ impl InTreePlugin {
             Self::AwsEbs => aws::set_in_tree_source(&mut pv.metadata, spec, source)?,
             Self::GcePd => gce::set_in_tree_source(&mut pv.metadata, spec, source)?,
             Self::AzureDisk => azure::set_in_tree_source(spec, source)?,
-            _ => return Err(self.unsupported_error()),
+            Self::AzureFile => azure_file::set_in_tree_source(&mut pv.metadata, spec, source)?,
+            Self::Cinder => cinder::set_in_tree_source(&mut pv.metadata, spec, source),
+            Self::Portworx => portworx::set_in_tree_source(spec, source),
+            Self::Vsphere => vsphere::set_in_tree_source(&mut pv.metadata, spec, source)?,
         }
         Ok(pv)
     }
@@ -142,7 +147,6 @@ impl InTreePlugin {
     ///
     /// The completed handle matches the volume ID that ListVolumes returns.
     pub(crate) fn repair_handle(self, handle: &str, node_id: &str) -> Result<String, String> {
-        self.check_supported()?;
         check_handle_not_empty(handle)?;
         match self {
             Self::GcePd => gce::repair_handle(handle, node_id),
@@ -162,15 +166,16 @@ impl InTreePlugin {
             Self::Vsphere => "csi.vsphere.vmware.com",
         }
     }
+}
 
-    /// Returns the error message which says that the volumes of this in-tree plugin are not
-    /// supported.
-    fn unsupported_error(self) -> String {
-        format!(
-            "in-tree volumes of {} are not supported; keep the upstream sidecar for them",
-            self.plugin_name()
-        )
-    }
+fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+    metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Removes a parameter, whatever the case of its key, and returns its value.
+fn take_parameter(parameters: &mut BTreeMap<String, String>, name: &str) -> Option<String> {
+    let (_, value) = parameters.extract_if(.., |key, _| key.eq_ignore_ascii_case(name)).last()?;
+    Some(value)
 }
 
 fn check_handle_not_empty(handle: &str) -> Result<(), String> {
@@ -183,8 +188,7 @@ fn check_handle_not_empty(handle: &str) -> Result<(), String> {
 /// If the StorageClass has both parameters, `csi.storage.k8s.io/fstype` keeps its value.
 fn move_fs_type_to_csi_parameter(class: &mut StorageClass) {
     let Some(parameters) = &mut class.parameters else { return };
-    let removed = parameters.extract_if(.., |key, _| key.eq_ignore_ascii_case("fstype")).last();
-    if let Some((_, fs_type)) = removed {
+    if let Some(fs_type) = take_parameter(parameters, "fstype") {
         parameters.entry("csi.storage.k8s.io/fstype".into()).or_insert(fs_type);
     }
 }
@@ -193,13 +197,14 @@ fn move_fs_type_to_csi_parameter(class: &mut StorageClass) {
 mod tests {
     use serde_json::{Value, from_value, json};
 
-    use super::InTreePlugin::{AwsEbs, AzureDisk, GcePd};
+    use super::InTreePlugin::{AwsEbs, AzureDisk, AzureFile, Cinder, GcePd, Portworx, Vsphere};
     use super::*;
 
     const ZONE: &str = "topology.kubernetes.io/zone";
     const REGION: &str = "topology.kubernetes.io/region";
     const BETA_ZONE: &str = "failure-domain.beta.kubernetes.io/zone";
     const EBS_ZONE: &str = "topology.ebs.csi.aws.com/zone";
+    const CINDER_ZONE: &str = "topology.cinder.csi.openstack.org/zone";
     const GKE_ZONE: &str = "topology.gke.io/zone";
 
     /// Builds a StorageClass with parameters, and optionally with one allowed topology that
@@ -248,6 +253,19 @@ mod tests {
                 storage_class(
                     json!({"fsType": "xfs"}),
                     Some(("topology.disk.csi.azure.com/zone", &["", "eastus-1"])),
+                ),
+            ),
+            (
+                Cinder,
+                storage_class(json!({"fsType": "xfs", "zone": "b"}), Some((ZONE, &["a"]))),
+                storage_class(json!({fs_type: "xfs", "zone": "b"}), Some((CINDER_ZONE, &["a"]))),
+            ),
+            (
+                Vsphere,
+                storage_class(json!({"fsType": "xfs", "Datastore": "d", "other": "1"}), None),
+                storage_class(
+                    json!({fs_type: "xfs", "datastore-migrationparam": "d", "csimigration": "true"}),
+                    None,
                 ),
             ),
         ] {
@@ -333,6 +351,11 @@ mod tests {
                 json!({"gcePersistentDisk": {"pdName": "d"}}),
                 "expected a volume with awsElasticBlockStore",
             ),
+            (
+                AzureFile,
+                json!({"azureFile": {"shareName": "a", "secretName": "b"}}),
+                "expected the Secret's namespace in azureFile.secretNamespace or claimRef",
+            ),
             (GcePd, json!({"gcePersistentDisk": {"pdName": ""}}), "the disk name is empty"),
             (
                 AzureDisk,
@@ -345,16 +368,38 @@ mod tests {
     }
 
     #[test]
-    fn csi_translation_for_an_unsupported_in_tree_plugin_fails_and_recommends_the_upstream_sidecar()
-    {
-        let pv = pv_with(json!({}), json!({"cinder": {"volumeID": "1"}}));
-        let plugin = InTreePlugin::from_driver_name("cinder.csi.openstack.org").unwrap();
-        assert_eq!(InTreePlugin::from_pv_spec(pv.spec.as_ref().unwrap()), Some(plugin));
-        let message = "in-tree volumes of kubernetes.io/cinder are not supported; keep the upstream sidecar for them";
-        assert_eq!(plugin.check_supported().unwrap_err(), message);
-        assert_eq!(plugin.storage_class_to_csi(StorageClass::default()).unwrap_err(), message);
-        assert_eq!(plugin.pv_to_csi(pv.clone()).unwrap_err(), message);
-        assert_eq!(plugin.pv_from_csi(pv).unwrap_err(), message);
-        assert_eq!(plugin.repair_handle("1", "node").unwrap_err(), message);
+    fn a_new_vsphere_pv_has_the_path_of_its_disk_and_is_labelled_with_its_first_zone() {
+        let mut csi = json!({
+            "csi": {"driver": "csi.vsphere.vmware.com", "volumeHandle": "uuid"},
+            "nodeAffinity": node_affinity(&[("topology.csi.vmware.com/zone", &["b", "a"])]),
+        });
+        let error = Vsphere.pv_from_csi(pv_with(json!({}), csi.clone())).unwrap_err();
+        assert_eq!(
+            error,
+            "the driver returned no initialvolumefilepath, which an in-tree PV needs"
+        );
+        csi["csi"]["volumeAttributes"] = json!({"initialvolumefilepath": "[d] a.vmdk"});
+        let in_tree = json!({
+            "vsphereVolume": {"volumePath": "[d] a.vmdk"},
+            "nodeAffinity": node_affinity(&[(ZONE, &["b", "a"])]),
+        });
+        assert_eq!(
+            Vsphere.pv_from_csi(pv_with(json!({}), csi)),
+            Ok(pv_with(json!({ZONE: "a"}), in_tree))
+        );
+    }
+
+    #[test]
+    fn an_in_tree_portworx_pv_has_a_secret_only_with_both_annotations() {
+        let mut pv = pv_with(json!({}), json!({"portworxVolume": {"volumeID": "1"}}));
+        for (field, expected) in [
+            ("name", Value::Null),
+            ("namespace", json!({"name": "name", "namespace": "namespace"})),
+        ] {
+            let annotations = pv.metadata.annotations.get_or_insert_default();
+            annotations.insert(format!("openstorage.io/auth-secret-{field}"), field.into());
+            let translated = json!(Portworx.pv_to_csi(pv.clone()).unwrap());
+            assert_eq!(translated["spec"]["csi"]["controllerExpandSecretRef"], expected);
+        }
     }
 }

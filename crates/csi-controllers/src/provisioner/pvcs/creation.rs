@@ -188,7 +188,7 @@ impl PvcReconciler {
         let pvc_state = self.unfinished.pvc_state(&pvc_id);
         // An operator may have bound the PVC to this volume during the call.
         if pvc_state == PvcState::Bound {
-            self.finish_with_existing_pv(request, volume_id).await?;
+            self.finish_with_existing_pv(request, &volume).await?;
             return Ok(false);
         }
         // A new PV for a deleted PVC would delete the volume, although another PV may need it. A
@@ -219,7 +219,7 @@ impl PvcReconciler {
         // A pod may use the volume as soon as the PV exists, so that is recorded before the write.
         let request_with_pv = Arc::new(ProvisioningRequest {
             never_had_pv: false,
-            created_volume: Some(Arc::new(volume)),
+            created_volume: Some(Arc::new(volume.clone())),
             was_pv_rejected: false,
             ..ProvisioningRequest::clone(request)
         });
@@ -229,7 +229,7 @@ impl PvcReconciler {
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 // This attempt has written no PV after all, so the earlier record is restored.
                 self.unfinished.save(Arc::clone(request)).await?;
-                self.finish_with_existing_pv(request, volume_id).await?;
+                self.finish_with_existing_pv(request, &volume).await?;
                 return Ok(false);
             }
             Err(error) => {
@@ -281,9 +281,10 @@ impl PvcReconciler {
     async fn finish_with_existing_pv(
         &self,
         request: &ProvisioningRequest,
-        volume_id: String,
+        volume: &Volume,
     ) -> Result<(), ReconcileError> {
         let driver = &self.context.driver;
+        let volume_id = volume.volume_id.clone();
         let Some(pv) = self.read_pv(&request.name).await? else {
             if self.unfinished.pvc_state(&request.pvc_id()) != PvcState::Bound {
                 return Err(ReconcileError::Conflict);
@@ -292,7 +293,12 @@ impl PvcReconciler {
             return self.report_leak(request, Some(&volume_id), reason).await;
         };
         if driver.owner_of_pv(&pv) != ObjectOwner::OtherNode {
-            if !pv_references::pv_refers_to_volume(driver, &pv, &volume_id) {
+            let refers_to = |id: &str| pv_references::pv_refers_to_volume(driver, &pv, id);
+            // An in-tree PV can have another ID for the volume, such as the path of a vSphere disk.
+            let has_translated_id = self.build_pv(request, volume.clone()).is_ok_and(|new_pv| {
+                csi_conversion::csi_source(&new_pv).is_ok_and(|csi| refers_to(&csi.volume_handle))
+            });
+            if !refers_to(&volume_id) && !has_translated_id {
                 let reason = "its PV refers to another volume";
                 return self.report_leak(request, Some(&volume_id), reason).await;
             }

@@ -60,7 +60,7 @@ pub(super) fn set_in_tree_source(
         read_only: source.read_only,
         partition,
     });
-    zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
+    zones::pv_zones_and_region_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
 /// Returns an EBS volume ID without its optional prefix `aws://ZONE/`.

@@ -69,7 +69,7 @@ pub(super) fn set_in_tree_source(
         read_only: source.read_only,
         partition,
     });
-    zones::pv_zones_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
+    zones::pv_zones_and_region_from_csi(metadata, spec, ZONE_KEY, region_of_zone)
 }
 
 /// Replaces an `UNSPECIFIED` project, zone or region in a GCE volume handle with the value from a

@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// The keys of Kubernetes' well-known zone and region labels, in their stable or beta form.
+/// The keys of a zone label and of its region label.
 pub(super) struct TopologyLabelKeys {
     pub(super) zone: &'static str,
-    region: &'static str,
+    pub(super) region: &'static str,
 }
 
 pub(super) const STABLE_KEYS: TopologyLabelKeys = TopologyLabelKeys {
@@ -57,12 +57,17 @@ pub(super) fn storage_class_to_csi(
             TopologySelectorLabelRequirement { key: driver_key.into(), values: zones };
         terms.push(TopologySelectorTerm { match_label_expressions: Some(vec![requirement]) });
     }
+    allowed_topologies_to_csi(class, driver_key);
+    Ok(())
+}
+
+/// Replaces the well-known zone keys in the allowed topologies with the driver's topology key.
+pub(super) fn allowed_topologies_to_csi(class: &mut StorageClass, driver_key: &str) {
     for requirement in allowed_topology_requirements(class) {
         if requirement.key == STABLE_KEYS.zone || requirement.key == BETA_KEYS.zone {
             requirement.key = driver_key.into();
         }
     }
-    Ok(())
 }
 
 /// Iterates over the label requirements in all allowed topologies of a StorageClass.
@@ -84,16 +89,28 @@ pub(super) fn pv_zones_to_csi(
     if !values_of_key(terms, keys.region).is_empty() {
         rename_key(terms, keys.region, STABLE_KEYS.region);
     }
-    if !values_of_key(terms, keys.zone).is_empty() {
-        rename_key(terms, keys.zone, driver_key);
+    let zone_label = label_value(metadata, keys.zone).unwrap_or_default();
+    affinity_key_to_csi(spec, keys.zone, driver_key, zone_label.split(ZONE_SEPARATOR));
+}
+
+/// Replaces a well-known key in a PV's node affinity with the driver's topology key.
+///
+/// If the affinity has no value for the key, it gets `label_values`, because the oldest PVs have
+/// their topology only in labels.
+pub(super) fn affinity_key_to_csi<'a>(
+    spec: &mut PersistentVolumeSpec,
+    key: &str,
+    driver_key: &str,
+    label_values: impl IntoIterator<Item = &'a str>,
+) {
+    let terms = node_selector_terms(spec);
+    if !values_of_key(terms, key).is_empty() {
+        rename_key(terms, key, driver_key);
         return;
     }
-
-    // The oldest PVs have their zones only in a label.
-    let zone_label = label_value(metadata, keys.zone).unwrap_or_default();
-    let zones: BTreeSet<_> =
-        zone_label.split(ZONE_SEPARATOR).map(str::trim).filter(|zone| !zone.is_empty()).collect();
-    if zones.is_empty() {
+    let values: BTreeSet<_> =
+        label_values.into_iter().map(str::trim).filter(|value| !value.is_empty()).collect();
+    if values.is_empty() {
         return;
     }
     let affinity = spec.node_affinity.get_or_insert_default();
@@ -102,38 +119,51 @@ pub(super) fn pv_zones_to_csi(
         terms.push(NodeSelectorTerm::default());
     }
     for term in terms {
-        add_requirement(term, driver_key, zones.iter().map(|&zone| zone.into()).collect());
+        add_requirement(term, driver_key, values.iter().map(|&value| value.into()).collect());
     }
 }
 
 /// Replaces the driver's topology key in a PV's node affinity with the well-known zone and region
 /// keys, and labels the PV with its zones and region.
-pub(super) fn pv_zones_from_csi(
+pub(super) fn pv_zones_and_region_from_csi(
     metadata: &mut ObjectMeta,
     spec: &mut PersistentVolumeSpec,
     driver_key: &str,
     region_of_zone: ZoneToRegion,
 ) -> Result<(), String> {
+    pv_zones_from_csi(metadata, spec, driver_key);
     let terms = node_selector_terms(spec);
     let keys = label_keys_in_use(metadata, terms);
-    rename_key(terms, driver_key, keys.zone);
     for term in terms.iter_mut().filter(|term| !term_has_key(term, keys.region)) {
         let term_zones = values_of_key(std::slice::from_ref(term), keys.zone);
         let region = common_region(&term_zones, region_of_zone)?.to_owned();
         add_requirement(term, keys.region, vec![region]);
     }
-
-    let mut add_label = |key: &str, value: String| {
-        metadata.labels.get_or_insert_default().entry(key.into()).or_insert(value);
-    };
     if let [region] = values_of_key(terms, keys.region)[..] {
-        add_label(keys.region, region.into());
-    }
-    let zones = values_of_key(terms, keys.zone);
-    if !zones.is_empty() {
-        add_label(keys.zone, zones.join(ZONE_SEPARATOR));
+        add_label(metadata, keys.region, region);
     }
     Ok(())
+}
+
+/// Replaces the driver's topology key in a PV's node affinity with the well-known zone key, and
+/// labels the PV with its zones.
+pub(super) fn pv_zones_from_csi(
+    metadata: &mut ObjectMeta,
+    spec: &mut PersistentVolumeSpec,
+    driver_key: &str,
+) {
+    let terms = node_selector_terms(spec);
+    let keys = label_keys_in_use(metadata, terms);
+    rename_key(terms, driver_key, keys.zone);
+    let zones = values_of_key(terms, keys.zone);
+    if !zones.is_empty() {
+        add_label(metadata, keys.zone, &zones.join(ZONE_SEPARATOR));
+    }
+}
+
+/// Adds a label to a PV, unless the PV already has a label with that key.
+pub(super) fn add_label(metadata: &mut ObjectMeta, key: &str, value: &str) {
+    metadata.labels.get_or_insert_default().entry(key.into()).or_insert_with(|| value.into());
 }
 
 /// Returns the region that contains all given zones, or an error if there is no such region.
@@ -159,7 +189,10 @@ pub(super) fn label_value<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a
 ///
 /// The PV's node affinity is checked first, and then its labels. If neither has a zone key, the
 /// result is the stable keys.
-fn label_keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> TopologyLabelKeys {
+pub(super) fn label_keys_in_use(
+    metadata: &ObjectMeta,
+    terms: &[NodeSelectorTerm],
+) -> TopologyLabelKeys {
     let keys_in_affinity = [STABLE_KEYS, BETA_KEYS]
         .into_iter()
         .find(|keys| terms.iter().any(|term| term_has_key(term, keys.zone)));
@@ -170,17 +203,13 @@ fn label_keys_in_use(metadata: &ObjectMeta, terms: &[NodeSelectorTerm]) -> Topol
 }
 
 /// Returns the terms of a PV's required node affinity, or an empty slice if the PV has none.
-fn node_selector_terms(spec: &mut PersistentVolumeSpec) -> &mut [NodeSelectorTerm] {
+pub(super) fn node_selector_terms(spec: &mut PersistentVolumeSpec) -> &mut [NodeSelectorTerm] {
     let required = spec.node_affinity.as_mut().and_then(|affinity| affinity.required.as_mut());
     required.map(|selector| selector.node_selector_terms.as_mut_slice()).unwrap_or_default()
 }
 
-fn term_has_key(term: &NodeSelectorTerm, key: &str) -> bool {
-    term.match_expressions.iter().flatten().any(|requirement| requirement.key == key)
-}
-
 /// Returns the values that node selector terms list for a label key, sorted and without duplicates.
-fn values_of_key<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
+pub(super) fn values_of_key<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
     let mut values = BTreeSet::new();
     for requirement in terms.iter().flat_map(|term| term.match_expressions.iter().flatten()) {
         if requirement.key == key {
@@ -191,7 +220,7 @@ fn values_of_key<'a>(terms: &'a [NodeSelectorTerm], key: &str) -> Vec<&'a str> {
 }
 
 /// Replaces a label key with another key in all requirements of the node selector terms.
-fn rename_key(terms: &mut [NodeSelectorTerm], old_key: &str, new_key: &str) {
+pub(super) fn rename_key(terms: &mut [NodeSelectorTerm], old_key: &str, new_key: &str) {
     let requirements =
         terms.iter_mut().flat_map(|term| term.match_expressions.iter_mut().flatten());
     for requirement in requirements.filter(|requirement| requirement.key == old_key) {
@@ -204,4 +233,8 @@ fn add_requirement(term: &mut NodeSelectorTerm, key: &str, values: Vec<String>) 
     let requirement =
         NodeSelectorRequirement { key: key.into(), operator: "In".into(), values: Some(values) };
     term.match_expressions.get_or_insert_default().push(requirement);
+}
+
+fn term_has_key(term: &NodeSelectorTerm, key: &str) -> bool {
+    term.match_expressions.iter().flatten().any(|requirement| requirement.key == key)
 }
