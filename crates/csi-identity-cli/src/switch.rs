@@ -54,7 +54,7 @@ pub(crate) struct SwitchCommand {
     /// Leave the sidecar with this container name unchanged
     #[arg(long, value_name = "CONTAINER", value_delimiter = ',')]
     keep: Vec<String>,
-    /// Confirm that the cluster has no in-tree volumes of Azure File, Cinder, Portworx or vSphere
+    /// Do nothing; the flag is accepted for existing scripts
     #[arg(long)]
     no_in_tree_volumes: bool,
     /// State the cluster's Kubernetes version, such as 1.34; without it, sidecars that may need an alpha or beta API stay unchanged

@@ -15,7 +15,6 @@ mod api_versions;
 mod config;
 mod contradictions;
 mod documents;
-mod in_tree;
 mod kustomize;
 mod metrics;
 mod permissions;
@@ -33,7 +32,6 @@ use serde_json::Value;
 pub use self::config::Config;
 use self::contradictions::find_contradictions;
 pub use self::documents::Documents;
-use self::in_tree::in_tree_volume_risk;
 use self::metrics::MetricsPorts;
 use self::permissions::{index_lasting_objects, missing_roles_and_bindings};
 use self::pod::{PodSwitcher, reason_to_skip_workload};
@@ -68,8 +66,8 @@ pub struct Options {
     pub versions: BTreeMap<Job, Version>,
     /// The names of the sidecar containers to leave unchanged.
     pub keep: Vec<String>,
-    /// Whether the user confirms that the cluster has no in-tree volumes of Azure File, Cinder,
-    /// Portworx or vSphere, which csi-identity does not support.
+    /// Whether the user has passed `--no-in-tree-volumes`, which only causes a note that the flag
+    /// has no effect.
     pub no_in_tree_volumes: bool,
     /// The Kubernetes version of the cluster, if the user has passed it. It shows whether the
     /// cluster serves the API versions that csi-identity needs.
@@ -228,9 +226,10 @@ fn check_options(
             notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));
         }
     }
-    let has_in_tree_risk = |workload| in_tree_volume_risk(installation, workload).is_some();
-    if options.no_in_tree_volumes && !workloads.iter().any(has_in_tree_risk) {
-        notes.push("--no-in-tree-volumes has no effect on this driver".to_owned());
+    if options.no_in_tree_volumes {
+        notes.push(
+            "--no-in-tree-volumes has no effect, because in-tree volumes are supported".to_owned(),
+        );
     }
     if !options.nodes && options.config.as_ref().is_some_and(Config::has_registrar_settings) {
         notes.push("publish_identity and startup_taint have no effect without --nodes".to_owned());

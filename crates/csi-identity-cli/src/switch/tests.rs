@@ -274,18 +274,6 @@ fn switch_command_leaves_an_unsupported_sidecar_unchanged_and_prints_the_reason(
 }
 
 #[test]
-fn switch_command_needs_a_confirmation_flag_to_replace_sidecars_of_drivers_with_in_tree_volumes() {
-    for driver in ["cinder-csi-plugin:v1.31.0", "driver:v3.3.1 | name: vsphere-csi-controller"] {
-        let input = chart(&[PROVISIONER, driver]);
-        let output = switch(&input, "");
-        assert_eq!(output.text, input);
-        output.assert_summary_contains("add --no-in-tree-volumes");
-        assert_eq!(switch(&input, "--no-in-tree-volumes").containers()[0]["image"], IMAGE);
-    }
-    switch(&chart(&[PROVISIONER]), "--no-in-tree-volumes").assert_summary_contains("has no effect");
-}
-
-#[test]
 fn switch_command_keeps_expansion_recovery_off_for_a_resizer_that_has_it_off() {
     let gate = "RecoverVolumeExpansionFailure=false";
     for (resizer, is_off) in [

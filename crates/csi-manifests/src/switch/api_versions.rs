@@ -5,12 +5,11 @@
 
 use super::Options;
 use super::replacement::ReplacementError;
-use crate::command_line::Setting;
 use crate::installation::Installation;
 use crate::objects::text;
 use crate::recognition::Sidecar;
 use crate::sidecars::{Job, Version};
-use crate::workload::{Container, Workload};
+use crate::workload::Workload;
 
 /// The first Kubernetes version that serves VolumeAttributesClasses in `storage.k8s.io/v1`.
 const KUBE_WITH_ATTRIBUTES_CLASSES: Version = (1, 34, 0);
@@ -25,15 +24,13 @@ const KUBE_WITH_CAPACITIES: Version = (1, 24, 0);
 pub(super) fn check_api_versions(
     installation: &Installation<'_>,
     workload: &Workload<'_>,
-    container: &Container<'_>,
     sidecar: &Sidecar,
     version: Option<Version>,
     options: &Options,
 ) -> Result<(), ReplacementError> {
     let job = sidecar.jobs[0];
     let check_as_version = |version| {
-        VersionedSidecar { installation, workload, container, sidecar, version, options }
-            .check_features(job)
+        VersionedSidecar { installation, workload, sidecar, version, options }.check_features(job)
     };
     if let Some(version) = version {
         return check_as_version(version).map_err(ReplacementError::Stays);
@@ -50,7 +47,6 @@ pub(super) fn check_api_versions(
 struct VersionedSidecar<'a> {
     installation: &'a Installation<'a>,
     workload: &'a Workload<'a>,
-    container: &'a Container<'a>,
     sidecar: &'a Sidecar,
     version: Version,
     options: &'a Options,
@@ -89,22 +85,14 @@ impl VersionedSidecar<'_> {
         ))
     }
 
-    /// Fails if the sidecar may use an alpha or beta API for VolumeAttributesClasses, unless the
-    /// cluster is known to serve v1.
+    /// Fails if the sidecar may use the alpha API for VolumeAttributesClasses, unless the cluster is
+    /// known to serve v1. No Kubernetes version serves v1beta1 by default.
     fn check_attributes_classes(&self) -> Result<(), String> {
-        let first_with_v1 = if self.sidecar.has_job(Job::Resizer) { (2, 0, 0) } else { (6, 0, 0) };
+        let first_with_beta =
+            if self.sidecar.has_job(Job::Resizer) { (1, 12, 0) } else { (5, 1, 0) };
         let may_be_on =
             self.sidecar.gate_is_on_in(self.version, "VolumeAttributesClass") != Some(false);
-        // With this variable, the sidecars that AWS builds use v1beta1 if the cluster lacks v1.
-        let may_fall_back = match self.container.variable("ENABLE_VAC_FALLBACK") {
-            Setting::Given(value) => value != "false",
-            Setting::Hidden => true,
-            Setting::Absent => false,
-        };
-        let mut classes = self.installation.objects.of_kind("VolumeAttributesClass");
-        let has_older_class = classes.any(|class| class["apiVersion"] != "storage.k8s.io/v1");
-        let may_use_older_api = self.version < first_with_v1 || may_fall_back || has_older_class;
-        if may_be_on && may_use_older_api {
+        if may_be_on && self.version < first_with_beta {
             return self
                 .require_kube_version("VolumeAttributesClasses", KUBE_WITH_ATTRIBUTES_CLASSES);
         }
@@ -156,7 +144,7 @@ impl VersionedSidecar<'_> {
     fn require_kube_version(&self, resource: &str, minimum: Version) -> Result<(), String> {
         let (major, minor, _) = minimum;
         let reason = format!(
-            "it can use {resource} of an alpha or beta API, and we support only v1, which needs Kubernetes {major}.{minor}"
+            "it can use {resource} of an old API that we do not support, and v1 needs Kubernetes {major}.{minor}"
         );
         match self.options.kube_version {
             Some(kube_version) if kube_version >= minimum => Ok(()),

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::in_tree::find_in_tree_object;
 use super::permissions::release_namespace;
 use super::upstream_version::version_from_tag;
 use super::{Options, parse_release};
@@ -29,12 +28,6 @@ pub(super) fn find_contradictions(
     if let Some(version) = options.kube_version {
         let mut objects = installation.objects.all.iter();
         warnings.extend(objects.find_map(|object| check_kube_version(object, version)));
-    }
-    if options.no_in_tree_volumes
-        && let Some(object) = find_in_tree_object(installation)
-    {
-        let object = kind_and_name(object);
-        warnings.push(format!("--no-in-tree-volumes contradicts {object}, which is in-tree"));
     }
     warnings.into_iter().map(|warning| format!("warning: {warning}")).collect()
 }

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::api_versions::check_api_versions;
-use super::in_tree::in_tree_volume_risk;
 use super::platform::{architecture_warning, check_image_platform, unsupported_platform_reason};
 use super::replacement::{Replacement, ReplacementError};
 use super::summary::WorkloadNotes;
@@ -120,19 +119,13 @@ impl<'a> PodSwitcher<'a> {
         if self.is_kept(container) {
             return Err("--keep names it".into());
         }
-        let job = replaceable_job(sidecar)?;
+        check_replaceable(sidecar)?;
         let version = find_upstream_version(container, sidecar, options)?;
         check_image_platform(container.image)?;
-        if job.is_controller()
-            && !options.no_in_tree_volumes
-            && let Some(risk) = in_tree_volume_risk(installation, workload)
-        {
-            return Err(format!("{risk}; if the cluster has none, add --no-in-tree-volumes").into());
-        }
         let mut replacement = Replacement::new(workload, container, sidecar, options, validate)?;
         // The steps that can ask for the version come last, because a sidecar that stays for
         // another reason needs no version.
-        check_api_versions(installation, workload, container, sidecar, version, options)?;
+        check_api_versions(installation, workload, sidecar, version, options)?;
         replacement.keep_old_defaults(version, &sidecar.flags)?;
         Ok(replacement)
     }
@@ -249,17 +242,16 @@ pub(super) fn containers_mut(pod_spec: &mut Value) -> impl Iterator<Item = &mut 
         .flatten()
 }
 
-/// Returns the role of a sidecar, such as provisioner, or the reason why csi-identity cannot
-/// replace the sidecar.
-fn replaceable_job(sidecar: &Sidecar) -> Result<Job, &'static str> {
-    let Some(&job) = sidecar.jobs.first() else {
+/// Fails with the reason if csi-identity cannot replace a sidecar.
+fn check_replaceable(sidecar: &Sidecar) -> Result<(), &'static str> {
+    if sidecar.jobs.is_empty() {
         return Err("csi-identity has no replacement for this sidecar");
-    };
+    }
     if matches!(sidecar.origin, Implementation::Agent | Implementation::LinkedLibraries) {
         return Err("it already runs csi-identity");
     }
     if !sidecar.flags.is_hidden() {
-        return Ok(job);
+        return Ok(());
     }
     if sidecar.origin == Implementation::Unsupported {
         Err("its image is not a known upstream sidecar")

@@ -32,28 +32,20 @@ fn switch_command_keeps_an_upstream_snapshotter_that_uses_group_snapshot_api_v1a
 }
 
 #[test]
-fn switch_command_keeps_a_sidecar_that_uses_a_beta_api_unless_the_cluster_has_v1_of_that_api() {
+fn switch_command_keeps_a_sidecar_that_uses_an_old_api_unless_the_cluster_has_v1_of_that_api() {
     let gate = "--feature-gates=VolumeAttributesClass=true";
-    let beta_class = "---\n{apiVersion: storage.k8s.io/v1beta1, kind: VolumeAttributesClass, metadata: {name: a}}";
     for (input, resource, first_version, earlier_version) in [
         (
-            chart(&[format!("csi-provisioner:v5.3.0 {gate}")]),
+            chart(&[format!("csi-provisioner:v5.0.2 {gate}")]),
             "VolumeAttributesClasses",
             "1.34",
             "1.33",
         ),
         (
-            chart(&[format!("csi-resizer:v1.14.0 {gate}")]),
+            chart(&[format!("csi-resizer:v1.11.2 {gate}")]),
             "VolumeAttributesClasses",
             "v1.35.1-eks-1",
             "1.31",
-        ),
-        (chart(&[PROVISIONER]) + beta_class, "VolumeAttributesClasses", "1.34", "1.33"),
-        (
-            chart(&["csi-resizer:v2.0.0 | env: [{name: ENABLE_VAC_FALLBACK, value: 'true'}]"]),
-            "VolumeAttributesClasses",
-            "1.34",
-            "1.33",
         ),
         (
             chart(&["csi-provisioner:v3.1.0 --enable-capacity"]),
@@ -90,20 +82,18 @@ fn switch_command_asks_for_the_upstream_sidecar_version_if_the_image_tag_is_not_
 }
 
 #[test]
-fn switch_command_keeps_the_upstream_sidecars_if_in_tree_volumes_cannot_be_ruled_out() {
+fn switch_command_replaces_the_sidecars_of_drivers_that_may_have_in_tree_volumes() {
     let input = chart(&[PROVISIONER, "release@sha256:12"]);
-    assert_switched(&input, "");
-    for (input, reason) in [
-        (
-            input.replace("disk.acme.io", "cinder.csi.openstack.org"),
-            "in-tree volumes of this driver",
-        ),
-        (input.replace(CSI_DRIVER, ""), "do not show the driver"),
+    for input in [
+        input.replace("disk.acme.io", "cinder.csi.openstack.org"),
+        input.replace(CSI_DRIVER, ""),
+        chart(&[PROVISIONER, "driver:v3.3.1 | name: vsphere-csi-controller"]),
     ] {
-        assert_not_switched(&input, "", reason);
-        assert_switched(&input, "--no-in-tree-volumes");
+        assert_switched(&input, "");
+        let with_flag = switch(&input, "--no-in-tree-volumes");
+        assert_eq!(with_flag.text, switch(&input, "").text);
+        with_flag.assert_summary_contains("--no-in-tree-volumes has no effect");
     }
-    assert_switched(&chart(&[PROVISIONER, "acme/disk:1"]).replace(CSI_DRIVER, ""), "");
 }
 
 #[test]
@@ -146,8 +136,16 @@ fn switch_command_keeps_upstream_controllers_that_could_be_scheduled_on_unsuppor
 }
 
 #[test]
-fn switch_command_keeps_an_upstream_resizer_whose_use_of_a_beta_api_depends_on_a_config_map() {
-    let variable = "{name: ENABLE_VAC_FALLBACK, valueFrom: {configMapKeyRef: {name: a, key: b}}}";
-    let input = chart(&[format!("csi-resizer:v2.0.0 | env: [{variable}]")]);
-    assert_not_switched(&input, "", "VolumeAttributesClasses");
+fn switch_command_replaces_sidecars_that_use_v1beta1_volume_attributes_classes() {
+    let gate = "--feature-gates=VolumeAttributesClass=true";
+    let beta_class = "---\n{apiVersion: storage.k8s.io/v1beta1, kind: VolumeAttributesClass, metadata: {name: a}}";
+    for input in [
+        chart(&[format!("csi-provisioner:v5.1.0 {gate}")]),
+        chart(&[format!("csi-resizer:v1.12.0 {gate}")]),
+        chart(&[PROVISIONER]) + beta_class,
+        chart(&["csi-resizer:v2.0.0 | env: [{name: ENABLE_VAC_FALLBACK, value: 'true'}]"]),
+    ] {
+        assert_switched(&input, "");
+        assert_switched(&input, "--kube-version=1.31");
+    }
 }

@@ -18,9 +18,6 @@ fn a_flag_that_contradicts_the_input_gets_a_warning() {
         ("--kube-version=1.24", policy, false),
         ("--kube-version=1.34", node, true),
         ("--kube-version=1.33", node, false),
-        ("--no-in-tree-volumes", "kind: StorageClass, provisioner: kubernetes.io/cinder", true),
-        ("--no-in-tree-volumes", "kind: PersistentVolume, spec: {vsphereVolume: {}}", true),
-        ("--no-in-tree-volumes", "kind: PersistentVolume, spec: {csi: {}}", false),
     ] {
         let input = format!("{}---\n{{{object}, metadata: {{name: a}}}}", chart(&[PROVISIONER]));
         let summary = try_switch(&input, flag).unwrap().summary;
