@@ -45,7 +45,8 @@ class Mirror:
 
     Several test runs share the cluster, so the cache groups the objects by the name of their run, such as "seed7-ours".
     For a namespaced object, this name is the namespace. For any other object, such as a PV, it is the first part of the
-    driver's name, "seed7-ours.example.com".
+    driver's name, "seed7-ours.example.com". The objects of in-tree volumes have the name in
+    their node or StorageClass.
     """
 
     def __init__(self) -> None:
@@ -87,7 +88,11 @@ class Mirror:
                 self.events[item["involvedObject"].get("uid")][item["type"], item["reason"]] = item.get("message", "")
             return
         metadata, spec = item["metadata"], item.get("spec", {})
-        owner = metadata.get("namespace") or spec.get("attacher") or spec.get("driver") or spec["csi"]["driver"]
+        driver = spec.get("attacher") or spec.get("driver") or field(spec, "csi", "driver") or ""
+        if driver.endswith(".example.com"):
+            owner = driver
+        else:
+            owner = metadata.get("namespace") or spec.get("nodeName") or spec["storageClassName"]
         owner, key = owner.partition(".")[0], (kind, metadata["name"])
         self.uids[owner][metadata["uid"]] = key
         self.signs[owner].update([(*key, sign) for sign in signs_of(kind, item)])

@@ -15,6 +15,7 @@ from random import Random
 from signal import Signals
 
 from controllers.api import ApiError
+from controllers.comparison.backend import Backend
 from controllers.comparison.deployment import Traits, choose_flags
 from controllers.comparison.differences import Difference, Record, compare
 from controllers.comparison.incidents import DRIVER_RESTART, IncidentRound, incident_rounds
@@ -59,15 +60,12 @@ class Result(ComparisonResult):
 
 
 class Comparison:
-    def __init__(self, seed: int, mirror: Mirror, logs: Path) -> None:
-        random = Random(seed)
-        self.traits = Traits.choose(random)
-        self.flags = choose_flags(random, self.traits)
+    def __init__(self, seed: int, sides: list[Side], flags: dict[str, list[str]]) -> None:
+        self.sides, self.flags = sides, flags
+        self.traits, self.mirror = sides[0].storage.traits, sides[0].mirror
         self.result = Result(
             seed, [str(self.traits), *(f"{role}: {' '.join(flags)}" for role, flags in self.flags.items())]
         )
-        self.mirror = mirror
-        self.sides = [Side(seed, is_upstream, self.traits, mirror, logs) for is_upstream in (True, False)]
         self._recorders = [Recorder(side) for side in self.sides]
         self._reported: set[str] = set()
         # Maps the name of each incident (an operation with an injected failure) to its description for reports.
@@ -77,6 +75,27 @@ class Comparison:
         # the objects of these operations.
         self._unfinished: set[str] = set()
         self._has_restarted_drivers = False
+
+    @classmethod
+    def generate(cls, seed: int, mirror: Mirror, logs: Path) -> "Comparison":
+        random = Random(seed)
+        traits = Traits.choose(random)
+        sides = [Side(f"seed{seed}", is_upstream, Backend(traits), mirror, logs) for is_upstream in (True, False)]
+        return cls(seed, sides, choose_flags(random, traits))
+
+    def run_in_turn(self, actions: Sequence[list[Action]]) -> Result:
+        """Runs each side's actions while the other side's sidecars are stopped, and then compares the sides."""
+        with ExitStack() as stack:
+            try:
+                for side, own in zip(self.sides, actions, strict=True):
+                    stack.enter_context(closing(side))
+                    side.start(self.flags)
+                    self._run_round(1, [own if other is side else [] for other in self.sides])
+                    side.pod.stop()
+                self._compare(1, Recorder.record, lambda _: True)
+            except (Stuck, ApiError) as error:
+                self.result.problems.append(str(error))
+        return self.result
 
     def run(self, only_incidents: bool) -> Result:
         workloads = [Workload(self.result.seed, self.traits, side) for side in self.sides]

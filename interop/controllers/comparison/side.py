@@ -9,7 +9,6 @@ from typing import Any
 
 from controllers.api import Api, ApiError, Json, field
 from controllers.comparison.backend import Backend, DriverWithTraits
-from controllers.comparison.deployment import Traits
 from controllers.comparison.failures import FailureInjector
 from controllers.comparison.mirror import Mirror
 from controllers.sidecars import Pod
@@ -26,13 +25,15 @@ UNITS |= {f"{unit}i": 1024 ** (power + 1) for power, unit in enumerate("KMGT")}
 
 
 class Side:
-    def __init__(self, seed: int, is_upstream: bool, traits: Traits, mirror: Mirror, logs: Path) -> None:
+    def __init__(
+        self, prefix: str, is_upstream: bool, storage: Backend, mirror: Mirror, logs: Path, driver_name: str = ""
+    ) -> None:
         self.is_upstream, self.mirror = is_upstream, mirror
         self.title = "upstream" if is_upstream else "ours"
-        self.name = f"seed{seed}-{self.title}"
-        self.driver_name, self.secret_namespace = f"{self.name}.example.com", f"{self.name}-vault"
+        self.name = f"{prefix}-{self.title}"
+        self.driver_name, self.secret_namespace = driver_name or f"{self.name}.example.com", f"{self.name}-vault"
         self.api = Api(self.name)
-        self.storage = Backend(traits)
+        self.storage = storage
         self.driver = DriverWithTraits(self.driver_name, self.storage, WORK / f"{self.name}.sock")
         self.driver.intercept = self.injector = FailureInjector()
         # Simulate a pod with `hostNetwork`, whose host name has dots and differs from the pod's name.
