@@ -1,5 +1,6 @@
 //! Defines [`NodeService`], which passes each Node RPC to its implementation in `calls`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::node_server::Node;
@@ -82,6 +83,8 @@ use crate::volume::NodeVolume;
 /// |---|---|
 /// | The staging path is empty after a reboot, or has another mount (for `mount -t`: a mount of another type) | Publishing stages the volume again |
 /// | The kernel has shut the filesystem down, made it read-only or aborted its journal | New pods wait, and their event has the mount path of an old pod. After the old pods have terminated, the service checks the filesystem and mounts it again |
+/// | The disk does not appear | UNAVAILABLE after the [time limit](Self::time_limit) |
+/// | [`Storage::record`] fails or hangs | A filesystem that was mounted before is mounted, with a warning. Pods of other disks wait |
 /// | The disk cannot be read | New pods wait |
 /// | An ext4 has errors | `e2fsck -p` repairs them before a writable mount. If it cannot, the call returns DATA_LOSS |
 /// | The source has a filesystem other than `fsType` | The service mounts the filesystem as it is, and logs a warning. For a disk, only the first 4 KiB decide the type, because no file can reach them |
@@ -146,9 +149,9 @@ use crate::volume::NodeVolume;
 /// - When publishing stages a volume again, [`Storage::attach`] gets the publish secret. If
 ///   `attach` needs a secret, set both the stage secret and the publish secret in the StorageClass.
 pub struct NodeService {
-    storage: Box<dyn Storage>,
+    storage: Arc<dyn Storage>,
     /// The time that a mount, or an external command such as `mkfs`, may hang before its call
-    /// fails.
+    /// fails, and the longest wait for a disk to appear.
     timeout: Duration,
     /// The filesystem type that the Controller service has declared for volumes without `fsType`.
     /// An empty string means ext4.
@@ -159,14 +162,18 @@ impl NodeService {
     /// Creates the service for the volumes of `storage`.
     pub fn new(storage: impl Storage) -> Self {
         Self {
-            storage: Box::new(storage),
+            storage: Arc::new(storage),
             timeout: DEFAULT_TIMEOUT,
             default_fs_type: String::new(),
         }
     }
 
     /// Sets how long a mount, or an external command such as `mkfs`, may hang before its call
-    /// fails. The default is one minute.
+    /// fails, and how long the service waits for a disk to appear. The default is one minute.
+    ///
+    /// The wait for a disk continues if the kubelet cancels its call, so a limit above the
+    /// kubelet's two minutes works too. Meanwhile, calls that change this volume return ABORTED.
+    /// Other volumes are not delayed.
     #[must_use]
     pub fn time_limit(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -188,7 +195,7 @@ impl NodeService {
     pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
         let default_fs_type = self.default_fs_type.clone();
         let volume = NodeVolume { default_fs_type, ..NodeVolume::parse(request)? };
-        stage(&*self.storage, &volume, self.timeout).await
+        stage(&self.storage, &volume, self.timeout).await
     }
 
     /// Mounts a volume for a pod. Stages the volume again if its staged mount is missing or broken.
@@ -226,7 +233,7 @@ impl NodeService {
         let volume = NodeVolume { default_fs_type: self.default_fs_type.clone(), ..volume };
         let path = request.target_path.as_ref();
         let target = PublishTarget { path, is_read_only: request.readonly, caller };
-        publish(&*self.storage, &volume, &target, self.timeout).await
+        publish(&self.storage, &volume, &target, self.timeout).await
     }
 
     /// Grows a volume and its filesystem, and returns the new size in bytes.

@@ -117,9 +117,10 @@ impl fmt::Debug for Source {
 #[derive(Debug)]
 pub struct Disk {
     address: DeviceAddress,
-    /// The serial number or WWID that the device must have. If the value is `None`, the disk is
-    /// never formatted.
-    pub(crate) serial: Option<String>,
+    /// The serial number or WWID that the device must have.
+    serial: Option<String>,
+    /// Whether the driver has declared that it has checked the identity of the device itself.
+    is_identified_by_driver: bool,
     /// Whether the driver has declared that no other node can reach the disk.
     pub(crate) is_local: bool,
 }
@@ -132,14 +133,20 @@ enum DeviceAddress {
 }
 
 impl Disk {
-    /// Creates a disk from the path of its device, which may be a symbolic link. Staging waits a
-    /// few seconds for the device to appear.
+    /// Creates a disk from the path of its device, which may be a symbolic link. Staging waits for
+    /// the device to appear, up to the [time limit](crate::NodeService::time_limit).
     pub fn at(path: impl Into<PathBuf>) -> Self {
-        Self { address: DeviceAddress::Path(path.into()), serial: None, is_local: false }
+        Self {
+            address: DeviceAddress::Path(path.into()),
+            serial: None,
+            is_identified_by_driver: false,
+            is_local: false,
+        }
     }
 
     /// Makes the service refuse a device that does not have this serial number or WWID. Links in
-    /// `/dev` can be stale, so the service never formats a disk without this check.
+    /// `/dev` can be stale, so the service formats a disk only after this check, or if the disk is
+    /// [`identified`](Self::identified).
     ///
     /// The service compares the value with `serial`, `wwid`, `vpd_pg80` and `dm/uuid` in sysfs. For
     /// a multipath device, give the WWID of its disk. For a loop device, give the name of its file,
@@ -147,6 +154,20 @@ impl Disk {
     #[must_use]
     pub fn serial(mut self, serial: impl Into<String>) -> Self {
         self.serial = Some(serial.into());
+        self
+    }
+
+    /// Declares that the driver has checked that this device is the disk of the volume, for example
+    /// with a vendor's tool. The service may then format the disk without a
+    /// [serial number](Self::serial). All other checks still apply, including a serial number that
+    /// is set.
+    ///
+    /// **With the wrong device, the service can format another volume's disk.** Check the device in
+    /// each call, after it has appeared. A path can lead to another disk later, so prefer to open
+    /// the device, check the open file, and pass that file to `Disk::from`.
+    #[must_use]
+    pub fn identified(mut self) -> Self {
+        self.is_identified_by_driver = true;
         self
     }
 
@@ -168,6 +189,12 @@ impl Disk {
         self.serial.as_deref()
     }
 
+    /// Returns whether the disk has a [serial number](Self::serial) or is declared as
+    /// [`identified`](Self::identified). The service formats no other disk.
+    pub fn is_identified(&self) -> bool {
+        self.serial.is_some() || self.is_identified_by_driver
+    }
+
     /// Waits for the device to appear, and opens it. Fails if the device stays missing or has the
     /// wrong serial number.
     pub(crate) fn open(self, timeout: Duration) -> Result<BlockDevice, Status> {
@@ -175,6 +202,7 @@ impl Disk {
             DeviceAddress::Open(file) => BlockDevice::new(file)?,
             DeviceAddress::Path(path) => {
                 let mut device = None;
+                // A failed staging releases the volume, so a retry would start the delay again.
                 wait_until(timeout, || {
                     device = BlockDevice::open(&path)?;
                     Ok(device.is_some())
@@ -212,7 +240,12 @@ impl Disk {
 /// when it is last closed, such as a loop device with autoclear.
 impl From<File> for Disk {
     fn from(file: File) -> Self {
-        Self { address: DeviceAddress::Open(file), serial: None, is_local: false }
+        Self {
+            address: DeviceAddress::Open(file),
+            serial: None,
+            is_identified_by_driver: false,
+            is_local: false,
+        }
     }
 }
 

@@ -106,8 +106,16 @@ pub trait Storage: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Any error if the record cannot be read; never guess. The service formats nothing, and
-    /// returns UNAVAILABLE.
+    /// Any error if the record cannot be read; never guess. The service then formats nothing.
+    ///
+    /// If the superblock of the disk shows an earlier mount, the service logs a warning and mounts
+    /// the disk. For such a disk, it waits at most 5 s for this method, which then continues in the
+    /// background. For all other disks, the service returns UNAVAILABLE. These disks include:
+    ///
+    /// - raw block volumes,
+    /// - filesystems that were never mounted for writing, and
+    /// - XFS after a crash or snapshot shortly after its first mount, because XFS updates its
+    ///   superblock with a delay.
     async fn record(&self, _volume: &NodeVolume) -> Result<Record, Status> {
         Ok(Record::Used)
     }
@@ -149,16 +157,29 @@ pub trait Storage: Send + Sync + 'static {
 /// Reading a disk cannot prove that it is new: a disk with data can read as zeros while its backend
 /// is only partly available.
 ///
-/// The service formats a disk only if its [serial number](crate::Disk::serial) matches, nothing on
+/// The service formats a disk only if it is [identified](crate::Disk::is_identified), nothing on
 /// the node uses it, and every read succeeds.
 ///
 /// If an event says `is recorded as blank, but DEVICE has ...`, inspect the disk. Set the record to
-/// `Used` to mount the existing content, or erase the disk to have it formatted.
+/// `Used` to mount the existing content, or erase the disk to have it formatted. If an event says
+/// `got zeros; not formatting it`, the disk counts as `Used`. Set the record to `Blank` only if you
+/// are sure that the disk never had data, as for a new disk in a static PV.
+///
+/// # Clones and restores
+///
+/// A clone or restore is `Blank` only if its source was still `Blank` when the data was copied.
+/// Store that fact with a snapshot, because its source can be used or deleted later. If the backend
+/// cannot copy the record together with the data, read the source's record *after* the snapshot is
+/// cut. A pod can start between an earlier read and the cut.
+///
+/// Every other clone or restore is `Used`. Do not pass on `Formatting`, which skips the check for
+/// zeros, so that an outdated value could erase data. If such a source had no complete filesystem
+/// yet, its clone or restore does not mount until an administrator sets `Formatting`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Record {
-    /// The disk is new and empty: CreateVolume has created it without a snapshot or another volume
-    /// as its source.
+    /// The disk is new and empty: CreateVolume has created it without a source, or from a source
+    /// that was `Blank`.
     ///
     /// The service formats the disk if its first and last MiB are zeros, and `wipefs` finds no
     /// signature.
@@ -168,11 +189,10 @@ pub enum Record {
     /// The service stores this value before it runs `mkfs`. It formats a disk with this value
     /// again, unless `wipefs` finds the signature of something else, or the disk has a filesystem
     /// that was mounted. Use this value instead of `Blank` for new disks that do not read as zeros,
-    /// such as encrypted disks.
+    /// such as encrypted disks. Return it only if it is stored, and never as a constant.
     Formatting,
     /// The disk may have data, and is never formatted. The service stores this value before the
-    /// first mount or raw use. Also return this value for clones, restores, and disks for which no
-    /// value is stored.
+    /// first mount or raw use. Also return this value for disks for which no value is stored.
     Used,
     /// The driver has no place to store whether a disk ever had data, so the service formats a disk
     /// that looks blank. The service does not call `set_record`.
@@ -186,6 +206,7 @@ pub enum Record {
     ///   example for a clone or restore.
     /// - After an interrupted or failed `mkfs`, the disk is not blank and does not mount. Erase the
     ///   disk, or replace its PVC.
+    /// - A new disk that does not read as zeros, such as an encrypted disk, is never formatted.
     /// - If two nodes stage one blank disk at the same time, both format it.
     Unknown,
 }

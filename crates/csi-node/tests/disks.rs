@@ -347,3 +347,21 @@ async fn node_unstage_tells_the_driver_which_device_to_detach_even_if_the_driver
     let device = Some(PathBuf::from(&node.devices[0]));
     assert_eq!(*released.lock(), [device.clone(), device, None]);
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn node_stage_waits_for_a_late_disk_until_the_time_limit() {
+    let mut node = Node::with_blank_disk("ext4");
+    node.sh("mv disk hidden");
+    node.timeout = Duration::from_millis(100);
+    assert_fails(node.stage().await, Code::Unavailable, "no disk at");
+    assert_eq!(*node.storage.release_count.lock(), 1);
+
+    node.timeout = TIMEOUT;
+    let script = "sleep 8; mv hidden disk";
+    let mut udev = command("sh").args(["-ec", script]).current_dir(&node.dir).spawn().unwrap();
+    let staged = node.stage().await;
+    assert!(udev.wait().unwrap().success());
+    staged.unwrap();
+    assert_eq!(*node.storage.release_count.lock(), 1);
+}

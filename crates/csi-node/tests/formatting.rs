@@ -244,3 +244,86 @@ async fn the_check_of_a_blank_disk_does_not_read_beyond_its_end() {
     node.stage().await.unwrap();
     assert_eq!(node.sh("blkid -p -o value -s TYPE disk"), "ext4");
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_used_filesystem_mounts_while_its_record_cannot_be_read() {
+    for fs_type in FS_TYPES {
+        let mut node = Node::with_filled_disk(fs_type).await;
+        node.storage.records.lock().clear();
+        for mode in [Mode::SingleNodeWriter, Mode::MultiNodeReaderOnly] {
+            node.mode = mode;
+            node.assert_intact().await;
+            assert!(take_log().contains("the cloud is down"));
+        }
+        node.mount = None;
+        assert_fails(node.stage().await, Code::Unavailable, "cannot read whether");
+        assert!(node.storage.records.lock().is_empty());
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_used_filesystem_mounts_while_the_lookup_of_its_record_hangs() {
+    let mut node = Node::with_filled_disk("ext4").await;
+    node.storage.before_lookup = |dir| wait_for("the test ends", || !dir.exists());
+    node.assert_intact().await;
+    assert!(take_log().contains("no response after 5s"));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_filesystem_that_may_be_formatted_again_does_not_mount_without_its_record() {
+    for fs_type in FS_TYPES {
+        let mut node = Node::with_blank_disk(fs_type);
+        node.storage.refused_record = Some(Record::Used);
+        assert_fails(node.stage().await, Code::Unavailable, "cannot record whether");
+        let uuid = node.sh("blkid -p -o value -s UUID disk");
+        node.storage.records.lock().clear();
+        for mode in [Mode::SingleNodeWriter, Mode::MultiNodeReaderOnly] {
+            node.mode = mode;
+            assert_fails(node.stage().await, Code::Unavailable, "cannot read whether");
+        }
+        assert_eq!(node.sh("blkid -p -o value -s UUID disk"), uuid);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_disk_that_the_driver_has_identified_is_formatted_unless_its_serial_number_is_wrong() {
+    let mut node = Node::with_blank_disk("ext4");
+    node.storage.source = |dir| Disk::at(dir.join("disk")).serial("other").identified().into();
+    assert_fails(node.stage().await, Code::FailedPrecondition, "another disk");
+    node.storage.source = |dir| Disk::at(dir.join("disk")).identified().into();
+    node.fill().await;
+    node.assert_intact().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_new_disk_with_random_bytes_is_formatted_only_if_it_is_recorded_as_formatting() {
+    for fs_type in FS_TYPES {
+        let node = Node::with_blank_disk(fs_type);
+        let disk = File::options().write(true).open(node.path("disk")).unwrap();
+        disk.write_all_at(&test_data(), 0).and_then(|()| disk.sync_all()).unwrap();
+        assert_fails(node.stage().await, Code::FailedPrecondition, "has data");
+        node.storage.records.lock().push(Record::Unknown);
+        assert_fails(node.stage().await, Code::FailedPrecondition, "got unknown data");
+        node.storage.records.lock().push(Record::Formatting);
+        node.stage().await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn one_byte_in_a_sample_prevents_formatting_a_disk_that_has_no_record() {
+    let node = node_with_unknown_record("ext4");
+    let disk = File::options().write(true).open(node.path("disk")).unwrap();
+    // The samples are at the powers of two, and at each 32nd of the disk.
+    for sample in [2 << 20, (300 << 20) / 32 * 31] {
+        let last_byte = sample + (64 << 10) - 1;
+        disk.write_all_at(b"x", last_byte).and_then(|()| disk.sync_all()).unwrap();
+        assert_fails(node.stage().await, Code::FailedPrecondition, "has data");
+        disk.write_all_at(&[0], last_byte).unwrap();
+    }
+}

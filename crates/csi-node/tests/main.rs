@@ -85,6 +85,8 @@ struct TestStorage {
     /// Each value that the fake driver has stored for whether its disk ever had data, with the
     /// current value last. If the list is empty, reading the record fails.
     records: Arc<Mutex<Vec<Record>>>,
+    /// A function that `record` calls first, with the directory of the test.
+    before_lookup: fn(&Path),
     /// A value for which `set_record` returns an error, to simulate an outage of the backend. With
     /// `None`, `set_record` always succeeds.
     refused_record: Option<Record>,
@@ -112,6 +114,7 @@ impl Storage for TestStorage {
     }
 
     async fn record(&self, _: &Volume) -> Result<Record, Status> {
+        (self.before_lookup)(&self.dir);
         self.records.lock().last().copied().ok_or_else(|| Status::internal("the cloud is down"))
     }
 
@@ -138,6 +141,7 @@ impl Node {
             dir: temp_dir.path().to_owned(),
             source,
             records: Arc::new(Mutex::new(vec![Record::Blank])),
+            before_lookup: |_| {},
             refused_record: None,
             attach_count: Arc::default(),
             release_count: Arc::default(),

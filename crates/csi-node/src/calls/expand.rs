@@ -10,7 +10,7 @@ use csi_identity::proto::csi::v1::volume_capability::AccessType;
 use tonic::Status;
 
 use crate::disk::superblock::Superblock;
-use crate::kernel::device::{BlockDevice, wait_until};
+use crate::kernel::device::{BlockDevice, wait_briefly_until};
 use crate::kernel::inspect::call_on_mount;
 use crate::kernel::mount_point::{MountPoint, read_mount_table};
 use crate::source::{Source, SourceKind};
@@ -67,7 +67,7 @@ fn wait_for_disk_size(device: &BlockDevice, size: u64, timeout: Duration) -> Res
         // Only SCSI disks have this file, and only they need a rescan.
         let _ = fs::write(device.sysfs_dir().join("device/rescan"), "1");
     }
-    if wait_until(timeout, || Ok(device.size()? >= size))? {
+    if wait_briefly_until(timeout, || Ok(device.size()? >= size))? {
         return Ok(());
     }
     let reason = format!("{device} has not grown: expected {size} bytes, got {}", device.size()?);

@@ -9,6 +9,7 @@
 //! the call: a running pod may be using it.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::Mount;
@@ -39,7 +40,7 @@ pub(crate) struct PublishTarget<'a> {
 /// Handles NodePublishVolume: bind-mounts a volume for a pod, and stages the volume again first if
 /// necessary.
 pub(crate) async fn publish(
-    storage: &dyn Storage,
+    storage: &Arc<dyn Storage>,
     volume: &NodeVolume,
     target: &PublishTarget<'_>,
     timeout: Duration,
@@ -69,7 +70,7 @@ pub(crate) fn unpublish(target: &Path, timeout: Duration) -> Result<(), Status> 
 /// The kubelet does not call NodeStageVolume again after a filesystem has failed, or after some
 /// reboots.
 async fn ensure_staged(
-    storage: &dyn Storage,
+    storage: &Arc<dyn Storage>,
     volume: &NodeVolume,
     is_pod_read_only: bool,
     timeout: Duration,

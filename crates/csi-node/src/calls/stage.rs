@@ -15,6 +15,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::volume_capability::access_mode::Mode;
@@ -31,7 +32,7 @@ use crate::kernel::mount_point::{MountPoint, PathStat};
 use crate::mount::bind::bind;
 use crate::mount::operations::{mount, unmount_all};
 use crate::mount::options::{MountOptions, secrets_in};
-use crate::source::{Source, SourceKind};
+use crate::source::{Disk, Source, SourceKind};
 use crate::storage::Storage;
 use crate::tool::ToolTimeout;
 use crate::volume::NodeVolume;
@@ -51,7 +52,7 @@ pub(crate) struct StagedVolume {
 /// function unstages the volume again. If that `Storage::attach` itself fails, its error is
 /// returned unchanged and nothing is undone.
 pub(crate) async fn stage(
-    storage: &dyn Storage,
+    storage: &Arc<dyn Storage>,
     volume: &NodeVolume,
     timeout: Duration,
 ) -> Result<(), Status> {
@@ -74,13 +75,13 @@ pub(crate) async fn stage(
         // releasing the volume would not be safe.
         return Err(with_cleanup_code(error));
     }
-    Err(error_after_undo(error, unstage(storage, &volume.id, staging_path, timeout).await))
+    Err(error_after_undo(error, unstage(&**storage, &volume.id, staging_path, timeout).await))
 }
 
 /// Stages a volume that was staged before. Pods may be using the volume, so a failure does not
 /// detach the volume from the node.
 pub(crate) async fn stage_again(
-    storage: &dyn Storage,
+    storage: &Arc<dyn Storage>,
     volume: &NodeVolume,
     timeout: Duration,
 ) -> Result<StagedVolume, Status> {
@@ -114,7 +115,7 @@ pub(crate) fn combined_mount_options(
 /// stages the volume again. A disk that looks blank is then formatted only if the driver has stored
 /// that the disk never had data.
 async fn set_up_staging_path(
-    storage: &dyn Storage,
+    storage: &Arc<dyn Storage>,
     volume: &NodeVolume,
     source: Source,
     is_restaging: bool,
@@ -124,7 +125,7 @@ async fn set_up_staging_path(
     let staging_path = &*volume.staging_path;
     check_access_is_supported(volume, &source)?;
     let options = combined_mount_options(volume, &source)?;
-    let has_serial = source.as_disk().is_some_and(|disk| disk.serial.is_some());
+    let is_identified = source.as_disk().is_some_and(Disk::is_identified);
     let is_local = source.as_disk().is_some_and(|disk| disk.is_local);
     let source = source.kind.open(timeout)?;
     let disk = if let SourceKind::Disk(device) = &source { Some(device) } else { None };
@@ -157,8 +158,15 @@ async fn set_up_staging_path(
             // A disk that was unmounted earlier may be this same disk under its previous name.
             lost_disk::wait_and_forget(staging_path, disk, timeout)?;
             if let Some(device) = disk {
-                format::format_if_blank(storage, volume, device, has_serial, is_restaging, timeout)
-                    .await?;
+                format::format_if_blank(
+                    storage,
+                    volume,
+                    device,
+                    is_identified,
+                    is_restaging,
+                    timeout,
+                )
+                .await?;
             }
             if volume.is_block {
                 return Ok(StagedVolume { source, options, staging_stat: None });

@@ -7,10 +7,18 @@
 //! - `Blank` becomes `Formatting` before `mkfs` starts, so an interrupted `mkfs` can be repeated.
 //! - The record becomes `Used` before the first mount or raw use, and is never changed again.
 //! - `Unknown` is never changed. Only the content of the disk decides.
+//!
+//! If the record cannot be read, nothing is formatted or recorded, and only a filesystem whose
+//! superblock shows an earlier mount is mounted. No record allows formatting such a filesystem.
+//! Any other disk may still be recorded as `Formatting`, so a later call would erase a pod's data.
 
 use std::process::Command;
+use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::file_system::FileSystem;
@@ -28,17 +36,20 @@ const EDGE_BYTES: u64 = 1 << 20;
 /// zeros. These extra reads are made if the driver cannot tell whether the disk ever had data.
 const SAMPLE_BYTES: u64 = 64 << 10;
 
+/// The longest wait for the record of a disk that can be mounted without its record.
+const OPTIONAL_RECORD_WAIT: Duration = Duration::from_secs(5);
+
 /// Formats a disk if it is blank and the volume needs a filesystem. Then lets the driver store that
 /// the disk may have data ([`Record::Used`]), so that it is never formatted again.
 ///
-/// A pod may get the disk only after this function has succeeded. `has_serial` says whether the
-/// driver has given a serial number for the disk. `is_restaging` is true only if the staging path
+/// A pod may get the disk only after this function has succeeded. `is_identified` says whether the
+/// device is known to be the disk of this volume. `is_restaging` is true only if the staging path
 /// already had a mount, or if NodePublishVolume stages the volume again.
 pub(crate) async fn format_if_blank(
-    storage: &dyn Storage,
+    storage: &Arc<dyn Storage>,
     volume: &NodeVolume,
     device: &BlockDevice,
-    has_serial: bool,
+    is_identified: bool,
     is_restaging: bool,
     timeout: Duration,
 ) -> Result<(), Status> {
@@ -47,7 +58,17 @@ pub(crate) async fn format_if_blank(
         let message = error.message();
         Status::unavailable(format!("cannot {verb} whether {id} ever had data: {message}"))
     };
-    let record = storage.record(volume).await.map_err(|error| record_error("read", error))?;
+    // A superblock does not protect a raw block volume, because a pod can overwrite it.
+    let record = if !volume.is_block && was_mounted(device)? {
+        let lookup = read_record_within(storage, volume, timeout.min(OPTIONAL_RECORD_WAIT));
+        lookup.await.unwrap_or_else(|error| {
+            let error = error.message();
+            tracing::warn!(volume = id, error, "mounting a used disk without its record");
+            Record::Used
+        })
+    } else {
+        storage.record(volume).await.map_err(|error| record_error("read", error))?
+    };
     let has_record = record != Record::Unknown;
     let is_used = if has_record {
         record == Record::Used
@@ -73,9 +94,11 @@ pub(crate) async fn format_if_blank(
         let reason = format!("{id} is blank and read-only, so it has no filesystem");
         return Err(Status::failed_precondition(reason));
     }
-    if !has_serial {
-        let reason = format!("cannot format {id}: the driver provides no serial number");
-        return Err(Status::failed_precondition(reason));
+    if !is_identified {
+        return Err(Status::failed_precondition(format!(
+            "cannot format {id}: the driver provides no serial number; it has to call Disk::serial \
+             or Disk::identified"
+        )));
     }
     wait_until_free(device, timeout)?;
     if let Some(content) = find_unexpected_content(device, record, fs, timeout)? {
@@ -90,6 +113,35 @@ pub(crate) async fn format_if_blank(
     fs.format(device, &mkfs_options, timeout)?;
     tracing::info!(volume = volume.id, %device, fs = fs.name(), has_record, "blank disk formatted");
     set_record(Record::Used).await
+}
+
+/// Returns whether a disk has a filesystem whose superblock shows an earlier mount.
+fn was_mounted(device: &BlockDevice) -> Result<bool, Status> {
+    let first_block = device.read(0, IO_BLOCK_SIZE)?;
+    Ok(Superblock::parse(&first_block).is_ok_and(|superblock| superblock.was_mounted))
+}
+
+/// Reads the record of a volume, and fails after `timeout`.
+///
+/// The driver's method runs to its end on another thread, because the method may block and does not
+/// expect to be cancelled. Outside a Tokio runtime, there is no timeout.
+async fn read_record_within(
+    storage: &Arc<dyn Storage>,
+    volume: &NodeVolume,
+    timeout: Duration,
+) -> Result<Record, Status> {
+    let Ok(runtime) = Handle::try_current() else { return storage.record(volume).await };
+    let storage = Arc::clone(storage);
+    let volume = volume.clone();
+    let (sender, receiver) = oneshot::channel();
+    thread::Builder::new().spawn(move || {
+        let _ = sender.send(runtime.block_on(storage.record(&volume)));
+    })?;
+    match tokio::time::timeout(timeout, receiver).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_sender_dropped)) => Err(Status::internal("Storage::record panicked")),
+        Err(_elapsed) => Err(Status::deadline_exceeded(format!("no response after {timeout:?}"))),
+    }
 }
 
 /// Searches a supposedly blank disk for content that forbids formatting, and describes that
@@ -114,8 +166,7 @@ fn find_unexpected_content(
             has_data |= !is_zero(&device.read(offset, SAMPLE_BYTES as usize)?);
         }
     }
-    let first_block = device.read(0, IO_BLOCK_SIZE)?;
-    if Superblock::parse(&first_block).is_ok_and(|superblock| superblock.was_mounted) {
+    if was_mounted(device)? {
         return Ok(Some("a filesystem that was in use".into()));
     }
     // `wipefs` knows all signatures, but prints nothing after a read error. So its output can

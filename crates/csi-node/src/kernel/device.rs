@@ -18,9 +18,8 @@ use crate::error::At;
 /// must be multiples of this size.
 pub(crate) const IO_BLOCK_SIZE: usize = 4096;
 
-/// The longest wait for a device to appear, grow or become unused. After this time the call fails,
-/// and the kubelet retries.
-const MAX_DEVICE_WAIT: Duration = Duration::from_secs(5);
+/// The longest wait in [`wait_briefly_until`].
+const MAX_BRIEF_WAIT: Duration = Duration::from_secs(5);
 
 /// An open block device. While it is open, the kernel cannot give its name and number to another
 /// device.
@@ -135,16 +134,25 @@ impl fmt::Display for BlockDevice {
     }
 }
 
-/// Polls `is_done` until it returns true, and returns false if that takes too long.
+/// Polls like [`wait_until`], but for at most [`MAX_BRIEF_WAIT`].
 ///
-/// The wait ends after `timeout` or [`MAX_DEVICE_WAIT`], whichever is shorter.
+/// This suits a wait that the kubelet's retry continues, such as for a device to grow or become
+/// unused. The early error tells the user what the call is waiting for.
+pub(crate) fn wait_briefly_until(
+    timeout: Duration,
+    is_done: impl FnMut() -> Result<bool, Status>,
+) -> Result<bool, Status> {
+    wait_until(timeout.min(MAX_BRIEF_WAIT), is_done)
+}
+
+/// Polls `is_done` until it returns true, and returns false after `timeout`.
 pub(crate) fn wait_until(
     timeout: Duration,
     mut is_done: impl FnMut() -> Result<bool, Status>,
 ) -> Result<bool, Status> {
     let start = Instant::now();
     while !is_done()? {
-        if start.elapsed() >= timeout.min(MAX_DEVICE_WAIT) {
+        if start.elapsed() >= timeout {
             return Ok(false);
         }
         thread::sleep(Duration::from_millis(20));

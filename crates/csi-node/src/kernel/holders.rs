@@ -9,7 +9,7 @@ use csi_identity::Mounts;
 use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, makedev, statx};
 use tonic::Status;
 
-use super::device::{BlockDevice, wait_until};
+use super::device::{BlockDevice, wait_briefly_until};
 use super::optional_checks;
 
 /// The maximum number of processes and devices that an "in use" error lists. More would not fit
@@ -19,7 +19,7 @@ const MAX_HOLDERS: usize = 3;
 /// Waits a few seconds until a device is no longer in exclusive use. Otherwise returns an error
 /// that names the processes and devices that hold it.
 pub(crate) fn wait_until_free(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
-    if wait_until(timeout, || Ok(!device.is_busy()?))? {
+    if wait_briefly_until(timeout, || Ok(!device.is_busy()?))? {
         return Ok(());
     }
     let holding_devices = readable_entries(&device.sysfs_dir().join("holders"))

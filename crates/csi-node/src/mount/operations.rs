@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::options::MountOptions;
 use crate::error::At;
-use crate::kernel::device::wait_until;
+use crate::kernel::device::wait_briefly_until;
 use crate::kernel::mount_point::{MountPoint, read_mount_table};
 use crate::kernel::{holders, inspect};
 use crate::tool::{ToolTimeout, run_tool};
@@ -126,7 +126,7 @@ fn unmount_busy(mount_point: &MountPoint, timeout: Duration) -> Result<(), Statu
         return Ok(());
     }
     // An inspection of the mount, for example for its stats, keeps the mount busy for a moment.
-    if wait_until(timeout, || try_unmount(mount_point, timeout))? {
+    if wait_briefly_until(timeout, || try_unmount(mount_point, timeout))? {
         return Ok(());
     }
     let holders = holders::describe_mount_users(mount.id);
