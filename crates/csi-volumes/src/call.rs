@@ -21,6 +21,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest delay between two polls while the service waits for the storage backend.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest delay after a poll that has failed, for example because of a rate limit.
+const MAX_POLL_INTERVAL_AFTER_ERROR: Duration = Duration::from_secs(10);
 
 /// The secrets and the deadline of one gRPC call. Use `Call::default()` in a unit test.
 #[derive(Clone)]
@@ -147,7 +149,7 @@ impl fmt::Debug for Call {
 /// The exponential backoff with which a gRPC call polls the storage backend.
 pub(crate) struct PollBackoff<'a> {
     call: &'a Call,
-    /// The delay before the next poll of the storage backend.
+    /// The delay before the next poll of the storage backend, unless it exceeds the longest delay.
     next: Duration,
 }
 
@@ -155,12 +157,22 @@ impl PollBackoff<'_> {
     /// Sleeps until the next poll of the backend is due. If the gRPC call is about to time out,
     /// returns ABORTED with the message `reason` instead.
     pub(crate) async fn wait(&mut self, reason: impl Into<String>) -> Result<(), Status> {
+        self.wait_at_most(MAX_POLL_INTERVAL, reason.into()).await
+    }
+
+    /// Sleeps like [`wait`](Self::wait) after a failed poll, but lets the delay grow further.
+    pub(crate) async fn wait_after_error(&mut self, reason: String) -> Result<(), Status> {
+        self.wait_at_most(MAX_POLL_INTERVAL_AFTER_ERROR, reason).await
+    }
+
+    async fn wait_at_most(&mut self, max_delay: Duration, reason: String) -> Result<(), Status> {
         let max_wait = self.call.max_wait();
         if max_wait.is_zero() {
             return Err(Status::aborted(reason));
         }
-        sleep_until(Instant::now() + self.next.min(max_wait)).await;
-        self.next = MAX_POLL_INTERVAL.min(self.next * 2);
+        let delay = self.next.min(max_delay);
+        sleep_until(Instant::now() + delay.min(max_wait)).await;
+        self.next = delay * 2;
         Ok(())
     }
 }

@@ -17,7 +17,8 @@ const MAX_BODY_BYTES: usize = 512;
 ///
 /// - It skips an attach, detach, expansion or deletion that the API already shows as done.
 /// - After a change, it polls until the API shows the result. If the gRPC deadline comes first, it
-///   returns ABORTED, and Kubernetes retries.
+///   returns ABORTED, and Kubernetes retries. The delay between polls grows to 2 s, and to 10 s
+///   while the polls fail.
 /// - It cancels a change that hangs, unless it runs in
 ///   [`Call::uninterrupted`](crate::Call::uninterrupted).
 /// - It attaches a multi-node volume to all its nodes in parallel.

@@ -321,3 +321,33 @@ async fn repeating_create_volume_creates_no_duplicate_if_a_stale_read_misses_the
     assert_eq!(create().await.into_inner(), first);
     assert_eq!(driver.state().volumes.len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_call_polls_every_2_s_but_only_every_10_s_during_a_rate_limit() {
+    for (first_limited_lookup, expected) in [(None, 30), (Some(4), 6)] {
+        let driver = SlowDriver::default();
+        driver.state().volumes.insert("fast/a".into(), Volume::pending("fast/a"));
+        driver.state().first_limited_lookup = first_limited_lookup;
+        let service = driver.remote_service();
+        let create = service.create_volume(tonic::Request::new(request_in_pool("a")));
+        let count_for_a_minute = async {
+            sleep(Duration::from_secs(30)).await;
+            let before = driver.call_count("find");
+            sleep(Duration::from_secs(60)).await;
+            driver.call_count("find") - before
+        };
+        let (result, polls) = tokio::join!(create, count_for_a_minute);
+        assert_fails(result, Code::Aborted, "fast/a");
+        assert_eq!(polls, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_poll_does_not_restart_the_backoff_of_an_attach() {
+    let driver = SlowDriver::with_volume();
+    let detached = driver.state().volumes["fast/a"].clone();
+    driver.state().stale_lookups = vec![Some(detached); 6];
+    driver.state().first_limited_lookup = Some(7);
+    assert_fails(attach(&driver.remote_service(), "fast/a", "node-1").await, Code::Aborted, "429");
+    assert_eq!(driver.call_count("find"), 9);
+}

@@ -57,6 +57,8 @@ pub(crate) struct SlowDriverState {
     pub(crate) detach_ends_attach: bool,
     /// The stale results that the next calls of `find_volume` return, starting with the last entry.
     pub(crate) stale_lookups: Vec<Option<Volume>>,
+    /// The number of the first call of `find_volume` that gets HTTP 429, as do all later calls.
+    pub(crate) first_limited_lookup: Option<usize>,
     /// The errors that the next calls of `attach_volume` return, starting with the last entry. Each
     /// of those calls still attaches the volume.
     pub(crate) attach_errors: Vec<Status>,
@@ -87,6 +89,7 @@ impl Drop for SlowDriverState {
         assert!(self.unused_delays.is_empty(), "{:?} was never delayed", self.unused_delays);
         for (fault, is_set) in [
             ("stale_lookups", !self.stale_lookups.is_empty()),
+            ("first_limited_lookup", self.first_limited_lookup.is_some()),
             ("attach_errors", !self.attach_errors.is_empty()),
             ("detach_error", self.detach_error.is_some()),
             ("delete_error", self.delete_error.is_some()),
@@ -179,7 +182,12 @@ impl Volumes for SlowDriver {
 
     async fn find_volume(&self, id: &str, call: &Call) -> Result<Option<Volume>, Status> {
         self.simulate_call("find", call).await;
+        let number = self.call_count("find");
         let mut state = self.state();
+        if state.first_limited_lookup.is_some_and(|first| number >= first) {
+            state.fired_faults.insert("first_limited_lookup");
+            return Err(csi_volumes::http_error(429, "slow down"));
+        }
         if !state.volumes.contains_key(id)
             && let Some(error) = state.missing_volume_error.take()
         {

@@ -290,13 +290,14 @@ impl<V: Volumes> ControllerService<V> {
         let goal = format!("{relation} node {node}");
         let mut backoff = call.poll_backoff();
         loop {
-            let Some(volume) = self.wait_until::<Volume>(id, call, &goal, |_| true).await? else {
-                return Ok(None);
-            };
-            let nodes = self.find_nodes_unless_deleted(&volume, call).await?;
-            let is_attached = nodes.iter().any(|listed| listed == node);
-            if is_attached == expects_attached {
-                return Ok(Some(volume));
+            let found = self.find_with_retries::<Volume>(id, call, &goal, &mut backoff).await?;
+            let Some(volume) = found else { return Ok(None) };
+            if !volume.is_busy {
+                let nodes = self.find_nodes_unless_deleted(&volume, call).await?;
+                let is_attached = nodes.iter().any(|listed| listed == node);
+                if is_attached == expects_attached {
+                    return Ok(Some(volume));
+                }
             }
             backoff.wait(format!("volume {id} is not yet {goal}")).await?;
         }

@@ -175,7 +175,7 @@ impl<V: Volumes> ControllerService<V> {
                 result => return result,
             };
             let reason = format!("cannot check whether {id} is {goal}: {}", error.message());
-            backoff.wait(reason).await?;
+            backoff.wait_after_error(reason).await?;
         }
     }
 
