@@ -250,6 +250,20 @@ def test_restore_is_resized_if_the_cloud_ignores_its_size(start):
     assert cloud.each("size") == [SIZE, SIZE, 2 * SIZE]
 
 
+@pytest.mark.parametrize(
+    ("record", "expected"), [("blank", "blank"), ("formatting", "used"), ("used", "used"), (None, "used")]
+)
+def test_restore_is_blank_only_if_its_source_was_blank_at_the_snapshot(start, record, expected):
+    cloud = start()
+    id = cloud.existing()
+    cloud.backend.send("PATCH", f"volumes/{id}", labels={"record": record} if record else {})
+    source = {"snapshot": {"snapshot_id": cloud.snapshot(id)[1].snapshot.snapshot_id}}
+    cloud.backend.send("PATCH", f"volumes/{id}", labels={"record": "used"})
+    assert cloud.delete(id) == "OK"
+    assert cloud.create(volume_content_source=source)[0] == "OK"
+    assert cloud.each("labels")[-1] == {"record": expected}
+
+
 def test_volume_stays_in_its_zone(start):
     cloud = start("--servers", "node-1=a", "node-2=b")
     [topology] = cloud.create(zone="b")[1].volume.accessible_topology

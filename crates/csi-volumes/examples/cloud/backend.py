@@ -6,7 +6,7 @@ Each request needs the header `Authorization: Bearer TOKEN`.
 
   GET    /volumes, /snapshots      one page of a list; the query can have `name` and `page`
   POST   /volumes                  {"name", "size", "zone", "iops", "snapshot", "labels", "token"}
-  POST   /snapshots                {"name", "volume", "token"}; `token` is an idempotency token
+  POST   /snapshots                {"name", "volume", "copy_labels", "token"}; `token` is an idempotency token
   GET    /volumes/ID, /snapshots/ID
   DELETE /volumes/ID, /snapshots/ID
   PATCH  /volumes/ID               {"iops", "labels"}
@@ -231,6 +231,8 @@ class Cloud:
             require(source.status == "available", 409, f"{source.id} is not available")
             require(size >= source.size, 400, f"the size is less than the size of {source.id}")
         id, labels = f"{kind[:3]}-{secrets.token_hex(6)}", data.get("labels", {})
+        if source and data.get("copy_labels"):
+            labels = source.labels | labels
         item = Item(kind, id, data["name"], size, zone, data.get("snapshot"), data.get("volume"), labels)
         item.iops = data.get("iops")
         self.disks.create(id, size, source.id if source else None)

@@ -1,4 +1,4 @@
-//! Implements the Controller service. Each driver method sends one request to the cloud.
+//! Implements the Controller service. Each driver method requests at most one change.
 //! `ControllerService` waits for the result, and recognizes repeated gRPC calls.
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -7,7 +7,7 @@ use csi_identity::proto::csi::v1::Topology;
 use csi_volumes::*;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::api::{Cloud, Map, Method, Result};
 
@@ -40,6 +40,8 @@ struct Item {
     zone: Option<String>,
     snapshot: Option<String>,
     volume: Option<String>,
+    #[serde(default)]
+    labels: Map,
 }
 
 /// One page of a list from the cloud's API. `next` is the number of the next page.
@@ -106,6 +108,15 @@ impl Cloud {
         }
     }
 
+    /// Returns whether a new volume has no data, so that a node may format it.
+    async fn is_blank(&self, new: &NewDisk, call: &Call) -> Result<bool> {
+        let Some(id) = new.origin.id() else { return Ok(true) };
+        let snapshot = self.get("snapshots", id, call).await?;
+        let snapshot =
+            snapshot.ok_or_else(|| Status::unavailable(format!("{id} is not visible")))?;
+        Ok(snapshot.labels.get("record").is_some_and(|record| record == "blank"))
+    }
+
     /// Sends a request that changes or deletes a volume or snapshot, and ignores the response body.
     async fn change(&self, method: Method, path: &[&str], body: Value, call: &Call) -> Result<()> {
         self.send::<Value>(method, path, &body, &call.secrets).await.map(drop)
@@ -127,10 +138,11 @@ impl Volumes for Cloud {
     async fn create_volume(&self, new: &NewDisk, call: &Call) -> Result<Volume> {
         let zone = new.topologies.first().and_then(|topology| topology.segments.get(ZONE));
         let iops = new.attributes::<Speed>()?.map(|speed| speed.iops);
+        let record = if self.is_blank(new, call).await? { "blank" } else { "used" };
         let body = json!({
             "name": new.name, "token": new.idempotency_token, "size": new.size, "iops": iops,
             "zone": zone.unwrap_or(&self.zone), "snapshot": new.origin.id(),
-            "labels": {"record": if new.origin == Origin::Empty { "blank" } else { "used" }},
+            "labels": {"record": record},
         });
         self.send(Method::POST, &["volumes"], &body, &call.secrets).await.map(to_volume)
     }
@@ -199,7 +211,12 @@ impl Snapshots for Cloud {
         source: &Volume,
         call: &Call,
     ) -> Result<Snapshot> {
-        let body = json!({"name": new.name, "token": new.idempotency_token, "volume": source.id});
+        // The cloud copies the record at the same moment as the data. A record that the driver has
+        // read earlier could say `blank` for a volume that a pod has used since.
+        let body = json!({
+            "name": new.name, "token": new.idempotency_token, "volume": source.id,
+            "copy_labels": true,
+        });
         self.send(Method::POST, &["snapshots"], &body, &call.secrets).await.map(to_snapshot)
     }
 
