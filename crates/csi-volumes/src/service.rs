@@ -123,9 +123,11 @@ use crate::{
 /// - The service assumes that all lookups show a change once [`Remote::lag`] has passed. Until
 ///   then, a lookup may show an older state than the previous lookup. The service also assumes that
 ///   a cancelled request has no effect later than the lag.
-/// - A volume that stays [busy](Volume::busy) or [pending](Volume::pending) can be neither detached
-///   nor deleted. If the backend can get stuck in such a state, stop setting `busy` after some
-///   time.
+/// - A volume that stays [busy](Volume::busy) or [pending](Volume::pending) can be neither attached
+///   nor deleted. ControllerPublishVolume only waits for a stuck attach, and never restarts it. The
+///   attach ends when ControllerUnpublishVolume [detaches](crate::Attachment::detach_volume) the
+///   volume, or an administrator detaches it in the backend. Keep setting `busy` until then, because
+///   the service would otherwise report the attach as done.
 #[must_use = "a service does nothing until a plugin has it"]
 pub struct ControllerService<V: Volumes> {
     driver: Arc<V>,
