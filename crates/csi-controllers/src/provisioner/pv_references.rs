@@ -87,9 +87,10 @@ impl PvReferenceIndex {
                 }
                 Event::InitDone => state.is_listing = false,
                 Event::Apply(pv) | Event::InitApply(pv) => {
-                    let entry = managed_volume_id(pv, &driver).map(|volume_id| IndexedPv {
-                        disk_hash: hash_text(&disk_key(&driver, &volume_id)),
-                        needs_volume: pv_needs_volume(pv),
+                    let entry = managed_volume_id(pv, &driver).map(|volume_id| {
+                        let key = disk_key(&driver, &volume_id);
+                        let disk_hash = hash_text(share_in_attributes(&driver, pv).unwrap_or(&key));
+                        IndexedPv { disk_hash, needs_volume: pv_needs_volume(pv) }
                     });
                     state.set_pv(hash_text(&pv.name_any()), entry);
                 }
@@ -142,12 +143,30 @@ pub(super) async fn list_pvs_of_volume(
     let pv_api = Api::all(context.client.clone());
     let mut matching_pvs = Vec::new();
     pagination::for_each_object(&pv_api, ListParams::default(), |pv| {
-        if managed_volume_id(&pv, driver).is_some_and(|id| disk_key(driver, &id) == wanted_key) {
+        if has_disk_key(driver, &pv, &wanted_key) {
             matching_pvs.push(pv);
         }
     })
     .await?;
     Ok(matching_pvs)
+}
+
+/// Returns whether a PV that this process may manage has the given [`disk_key`].
+fn has_disk_key(driver: &DriverInfo, pv: &PersistentVolume, key: &str) -> bool {
+    let Some(volume_id) = managed_volume_id(pv, driver) else { return false };
+    disk_key(driver, &volume_id) == key || share_in_attributes(driver, pv) == Some(key)
+}
+
+/// Returns the share that a CSI PV of Azure File names in its attributes. The driver mounts that
+/// share, so the handle of a handwritten PV can be any text.
+fn share_in_attributes<'a>(driver: &DriverInfo, pv: &'a PersistentVolume) -> Option<&'a str> {
+    if driver.in_tree_plugin() != Some(InTreePlugin::AzureFile) {
+        return None;
+    }
+    let attributes = pv.spec.as_ref()?.csi.as_ref()?.volume_attributes.as_ref()?;
+    let (_, share) = attributes.iter().find(|(key, _)| key.eq_ignore_ascii_case("sharename"))?;
+    // The value can be a template from the StorageClass.
+    (!share.is_empty() && !share.contains("${")).then_some(share.as_str())
 }
 
 /// Returns whether a PV still needs its volume. Only a released PV with the reclaim policy `Delete`
@@ -177,9 +196,8 @@ fn managed_volume_id<'a>(pv: &'a PersistentVolume, driver: &DriverInfo) -> Optio
 
 /// Returns whether a PV refers to the volume with the given ID.
 ///
-/// IDs are normalized with [`disk_key`] first, so that Azure IDs, for example, match in upper and
-/// lower case. Only the handle of a GCE CSI PV must match exactly, because GCE disks in different
-/// zones can have the same name.
+/// Azure Disk IDs match in upper and lower case, and an in-tree GCE PV matches by its disk name.
+/// Any other ID must match exactly, because different disks can have the same [`disk_key`].
 pub(super) fn pv_refers_to_volume(
     driver: &DriverInfo,
     pv: &PersistentVolume,
@@ -187,11 +205,12 @@ pub(super) fn pv_refers_to_volume(
 ) -> bool {
     let handle = &csi_source(pv).unwrap_or_default().volume_handle;
     let is_csi = pv.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
-    // The disk key of a GCE disk ignores the zone, but the handle in a CSI PV includes the zone.
-    if is_csi && driver.in_tree_plugin() == Some(InTreePlugin::GcePd) {
-        return handle == volume_id;
+    match (driver.in_tree_plugin(), is_csi) {
+        (Some(InTreePlugin::AzureDisk), _) | (Some(InTreePlugin::GcePd), false) => {
+            disk_key(driver, handle) == disk_key(driver, volume_id)
+        }
+        _ => handle == volume_id,
     }
-    disk_key(driver, handle) == disk_key(driver, volume_id)
 }
 
 /// Normalizes a volume ID, so that different spellings of the ID of one disk give the same result.
@@ -203,11 +222,17 @@ fn disk_key<'a>(driver: &DriverInfo, volume_id: &'a str) -> Cow<'a, str> {
         // Only the disk name is compared, because an in-tree PV has no project and perhaps no zone.
         Some(InTreePlugin::GcePd) => volume_id.rsplit('/').next().unwrap_or(volume_id).into(),
         Some(InTreePlugin::AzureDisk) => volume_id.to_lowercase().into(),
-        // The resource group is optional, and the parts after the share differ for each PV.
-        Some(InTreePlugin::AzureFile) => match Vec::from_iter(volume_id.split('#'))[..] {
-            [_, account, share, ..] if !account.is_empty() => format!("{account}#{share}").into(),
-            _ => volume_id.into(),
-        },
+        // Only the share is compared, because the storage account can be hidden in a Secret.
+        Some(InTreePlugin::AzureFile) => volume_id
+            .split('#')
+            .nth(2)
+            .filter(|share| !share.is_empty())
+            .unwrap_or(volume_id)
+            .into(),
+        // Only the file name is compared, because a datastore and a directory have several names.
+        Some(InTreePlugin::Vsphere) => {
+            volume_id.rsplit(['/', ']']).next().unwrap_or(volume_id).trim().into()
+        }
         _ => volume_id.into(),
     }
 }
@@ -218,9 +243,26 @@ fn hash_text(text: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
     use serde_json::json;
 
     use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_key_of_a_share_or_disk_file_is_its_name(place in "[^#]{0,9}", name in "[a-z.-]{1,9}") {
+            for (driver_name, id) in [
+                ("file.csi.azure.com", format!("{place}#{place}#{name}#{place}")),
+                ("csi.vsphere.vmware.com", format!("[{place}] {place}/{name}")),
+            ] {
+                let driver = DriverInfo { name: driver_name.into(), ..DriverInfo::example() };
+                prop_assert_eq!(disk_key(&driver, &id).into_owned(), name.as_str());
+            }
+        }
+    }
 
     #[test]
     fn a_volume_counts_as_not_shared_only_if_exactly_one_pv_refers_to_it_and_that_pv_is_released() {
@@ -258,19 +300,31 @@ mod tests {
     }
 
     #[test]
-    fn an_unbound_in_tree_azure_file_pv_matches_each_volume_id_of_its_share() {
-        let driver = DriverInfo { name: "file.csi.azure.com".into(), ..DriverInfo::example() };
-        let source =
-            json!({"secretName": "azure-storage-account-shop-secret", "shareName": "data"});
-        let pv = serde_json::from_value(json!({"spec": {"azureFile": source}})).unwrap();
-        let own_id = managed_volume_id(&pv, &driver).unwrap();
-        for (id, is_same) in [
-            ("group#shop#data", true),
-            ("#shop#data#other-pv#team", true),
-            ("#shop#logs", false),
-            ("#bank#data", false),
+    fn an_unbound_azure_file_pv_matches_each_volume_id_of_its_share() {
+        let name = "file.csi.azure.com";
+        let driver = DriverInfo { name: name.into(), ..DriverInfo::example() };
+        let in_tree =
+            |secret: &str| json!({"azureFile": {"secretName": secret, "shareName": "data"}});
+        let csi = |handle: &str, share: &str| {
+            let attributes = json!({"shareName": share});
+            json!({"csi": {"driver": name, "volumeHandle": handle, "volumeAttributes": attributes}})
+        };
+        for spec in [
+            in_tree("azure-storage-account-shop-secret"),
+            in_tree("login"),
+            csi("any-text", "data"),
+            csi("##data###team", "${pvc.metadata.name}"),
         ] {
-            assert_eq!(disk_key(&driver, &own_id) == disk_key(&driver, id), is_same, "{id}");
+            let pv = serde_json::from_value(json!({"spec": spec})).unwrap();
+            for (id, is_same) in [
+                ("group#shop#data", true),
+                ("#shop#data#other-pv#team", true),
+                ("##data###default", true),
+                ("#shop#logs", false),
+            ] {
+                let key = disk_key(&driver, id);
+                assert_eq!(has_disk_key(&driver, &pv, &key), is_same, "{spec}: {id}");
+            }
         }
     }
 
@@ -286,6 +340,8 @@ mod tests {
             (gce, json!({"gcePersistentDisk": {"pdName": "data"}}), gce_id, true),
             (gce, json!({"gcePersistentDisk": {"pdName": "logs"}}), gce_id, false),
             (azure, csi("/resourcegroups/mc/disks/a"), "/resourceGroups/MC/disks/a", true),
+            ("file.csi.azure.com", csi("#shop#data"), "#bank#data", false),
+            ("csi.vsphere.vmware.com", csi("[a] data.vmdk"), "[b] data.vmdk", false),
             ("disk.acme.io", csi("data"), "DATA", false),
         ] {
             let driver = DriverInfo { name: driver_name.into(), ..DriverInfo::example() };
@@ -295,14 +351,18 @@ mod tests {
     }
 
     #[test]
-    fn different_spellings_of_one_gce_or_azure_disk_id_are_normalized_to_the_same_key() {
+    fn different_spellings_of_one_disk_id_are_normalized_to_the_same_key() {
         let gce = "pd.csi.storage.gke.io";
         let azure = "disk.csi.azure.com";
+        let vsphere = "csi.vsphere.vmware.com";
         let in_tree = "projects/UNSPECIFIED/zones/UNSPECIFIED/disks/data";
         for (driver_name, ids, is_same) in [
             (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/data"], true),
             (gce, [in_tree, "projects/shop/zones/us-east1-b/disks/logs"], false),
             (azure, ["/resourceGroups/MC_shop/disks/a", "/resourcegroups/mc_shop/disks/a"], true),
+            (vsphere, ["[cluster/store] kubevols/a.vmdk", "[store] 5137595f/a.vmdk"], true),
+            (vsphere, ["[cluster/store] a.vmdk", "[store]a.vmdk"], true),
+            (vsphere, ["[store] kubevols/a.vmdk", "[store] kubevols/b.vmdk"], false),
             ("disk.acme.io", ["pool-1/data", "pool-2/data"], false),
             ("disk.acme.io", ["data", "DATA"], false),
         ] {
