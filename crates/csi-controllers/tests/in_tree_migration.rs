@@ -179,22 +179,29 @@ async fn an_in_tree_volume_is_expanded_only_after_kubernetes_has_assigned_that_t
 
 #[tokio::test(start_paused = true)]
 async fn a_volume_of_the_in_tree_portworx_plugin_is_deleted_with_the_secret_of_its_storage_class() {
-    let cluster = start_with_in_tree_pvc("pxd.portworx.com", "kubernetes.io/portworx-volume").await;
-    eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    let metadata = json!({"name": "login", "namespace": "default"});
-    cluster.api.put("secrets", json!({"metadata": metadata, "data": {"token": "YWJj"}}));
-    let parameters = json!({
-        "openstorage.io/auth-secret-name": "login",
-        "openstorage.io/auth-secret-namespace": "default",
-    });
-    cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
-    // The in-tree plugin did not write this annotation.
-    let annotations = json!({"volume.kubernetes.io/provisioner-deletion-secret-name": null});
-    let pv_name = cluster.pvc("data")["spec"]["volumeName"].take();
-    let patch = json!({"metadata": {"annotations": annotations}});
-    cluster.api.patch("persistentvolumes", pv_name.as_str().unwrap(), &patch);
-    cluster.delete_pvc_and_wait("data").await;
-    assert_eq!(cluster.driver.last_secrets()["token"], "abc");
+    for (class_field, class_annotation) in [(Some("disk"), None), (None, Some("disk"))] {
+        let cluster =
+            start_with_in_tree_pvc("pxd.portworx.com", "kubernetes.io/portworx-volume").await;
+        eventually("the PVC is bound", || cluster.is_bound("data")).await;
+        let metadata = json!({"name": "login", "namespace": "default"});
+        cluster.api.put("secrets", json!({"metadata": metadata, "data": {"token": "YWJj"}}));
+        let parameters = json!({
+            "openstorage.io/auth-secret-name": "login",
+            "openstorage.io/auth-secret-namespace": "default",
+        });
+        cluster.api.patch("storageclasses", "disk", &json!({"parameters": parameters}));
+        let annotations = json!({
+            // The in-tree plugin did not write this annotation.
+            "volume.kubernetes.io/provisioner-deletion-secret-name": null,
+            "volume.beta.kubernetes.io/storage-class": class_annotation,
+        });
+        let pv_name = cluster.pvc("data")["spec"]["volumeName"].take();
+        let spec = json!({"storageClassName": class_field});
+        let patch = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        cluster.api.patch("persistentvolumes", pv_name.as_str().unwrap(), &patch);
+        cluster.delete_pvc_and_wait("data").await;
+        assert_eq!(cluster.driver.last_secrets()["token"], "abc");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -40,7 +40,7 @@ pub(crate) const RESERVED_PARAMETER_PREFIX: &str = "csi.storage.k8s.io/";
 pub(crate) const OWN_KEY_PREFIX: &str = "csi-identity/";
 /// The VolumeAttachment annotation that holds the driver's node ID from the last attach.
 pub(crate) const NODE_ID_ANNOTATION: &str = "csi.alpha.kubernetes.io/node-id";
-/// The legacy PVC annotation that names the StorageClass. The annotation takes precedence over
+/// The legacy annotation that names the StorageClass of a PVC or PV. It takes precedence over
 /// `spec.storageClassName`.
 pub(crate) const STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// The PVC annotations that name the driver that has to create the volume. The second annotation is

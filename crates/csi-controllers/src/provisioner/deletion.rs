@@ -31,7 +31,9 @@ use crate::api::error::ReconcileError;
 use crate::api::metadata::merge_finalizer;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::well_known_names::{DELETION_SECRET_ANNOTATIONS, PROVISIONER_FINALIZER};
+use crate::api::well_known_names::{
+    DELETION_SECRET_ANNOTATIONS, PROVISIONER_FINALIZER, STORAGE_CLASS_ANNOTATION,
+};
 use crate::runtime::context::ControllerContext;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
@@ -333,7 +335,11 @@ impl DeletionReconciler {
         }
         // In-tree plugins and external-provisioner before 3.2 did not write the annotations.
         let Some(spec) = &pv.spec else { return Ok(None) };
-        let class_name = spec.storage_class_name.as_ref().filter(|name| !name.is_empty());
+        let class_name = pv
+            .annotations()
+            .get(STORAGE_CLASS_ANNOTATION)
+            .or(spec.storage_class_name.as_ref())
+            .filter(|name| !name.is_empty());
         let Some(class_name) = class_name else { return Ok(None) };
         let class_api = Api::<StorageClass>::all(self.context.client.clone());
         let mut class = class_api.get_opt(class_name).await?.unwrap_or_default();
