@@ -271,6 +271,13 @@ async fn a_used_filesystem_mounts_while_the_lookup_of_its_record_hangs() {
     assert!(take_log().contains("no response after 5s"));
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_used_filesystem_mounts_in_a_runtime_without_timers() {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(async { Node::with_filled_disk("ext4").await.assert_intact().await });
+}
+
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_filesystem_that_may_be_formatted_again_does_not_mount_without_its_record() {

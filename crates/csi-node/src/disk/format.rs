@@ -14,11 +14,12 @@
 
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::file_system::FileSystem;
@@ -133,14 +134,20 @@ async fn read_record_within(
     let Ok(runtime) = Handle::try_current() else { return storage.record(volume).await };
     let storage = Arc::clone(storage);
     let volume = volume.clone();
-    let (sender, receiver) = oneshot::channel();
+    let (sender, receiver) = mpsc::channel();
     thread::Builder::new().spawn(move || {
         let _ = sender.send(runtime.block_on(storage.record(&volume)));
     })?;
-    match tokio::time::timeout(timeout, receiver).await {
+    // Tokio's own timeout would panic in a runtime without timers.
+    match spawn_blocking(move || receiver.recv_timeout(timeout)).await {
         Ok(Ok(result)) => result,
-        Ok(Err(_sender_dropped)) => Err(Status::internal("Storage::record panicked")),
-        Err(_elapsed) => Err(Status::deadline_exceeded(format!("no response after {timeout:?}"))),
+        Ok(Err(RecvTimeoutError::Disconnected)) => {
+            Err(Status::internal("Storage::record panicked"))
+        }
+        Ok(Err(RecvTimeoutError::Timeout)) => {
+            Err(Status::deadline_exceeded(format!("no response after {timeout:?}")))
+        }
+        Err(error) => Err(Status::unavailable(error.to_string())),
     }
 }
 
