@@ -161,16 +161,20 @@ pub trait Storage: Send + Sync + 'static {
 /// the node uses it, and every read succeeds.
 ///
 /// If an event says `is recorded as blank, but DEVICE has ...`, inspect the disk. Set the record to
-/// `Used` to mount the existing content, or erase the disk to have it formatted. If an event says
-/// `got zeros; not formatting it`, the disk counts as `Used`. Set the record to `Blank` only if you
-/// are sure that the disk never had data, as for a new disk in a static PV.
+/// `Used` to mount the existing content, or erase the disk to have it formatted. A filesystem that
+/// was in use may have a pod's data, because it mounts whenever its record cannot be read.
+///
+/// If an event says `got zeros; not formatting it`, the disk counts as `Used`. Set the record to
+/// `Blank` only if you are sure that the disk never had data, as for a new disk in a static PV. For
+/// a new encrypted disk, the event says `got unknown data`, and the value to set is `Formatting`.
 ///
 /// # Clones and restores
 ///
 /// A clone or restore is `Blank` only if its source was still `Blank` when the data was copied.
 /// Store that fact with a snapshot, because its source can be used or deleted later. If the backend
 /// cannot copy the record together with the data, read the source's record *after* the snapshot is
-/// cut. A pod can start between an earlier read and the cut.
+/// cut. A pod can start between an earlier read and the cut. If that read can return an outdated
+/// value, store `Used`.
 ///
 /// Every other clone or restore is `Used`. Do not pass on `Formatting`, which skips the check for
 /// zeros, so that an outdated value could erase data. If such a source had no complete filesystem
