@@ -14,6 +14,7 @@ from harness.workloads import CLONE, RESTORE, SNAPSHOT, create, wait_until_ready
 
 KUBECONFIG = cluster.WORK / "controllers.kubeconfig"
 LOG = cluster.LOGS / "documented-controllers"
+ATTRIBUTES_GATE = "--feature-gates=VolumeAttributesClass=true"
 GIB = 1 << 30
 SNAPSHOT_CLASS = f"""\
 apiVersion: snapshot.storage.k8s.io/v1
@@ -123,33 +124,35 @@ def test_capacity_is_published_or_the_log_names_the_needed_version(start_control
         until("the capacity is deleted with its class", lambda: not api(capacities)["items"], 30)
 
 
-def test_pvc_with_a_volume_attributes_class_that_cannot_be_read(driver):
+def test_pvc_with_a_volume_attributes_class_that_cannot_be_read(request):
     has_field_but_no_api = cluster.version.is_before("1.34") and not cluster.version.is_before("1.29")
-    usual_command = cluster.commands["apiserver"]
     if has_field_but_no_api:
-        cluster.restart_part("apiserver", f"{usual_command} --feature-gates=VolumeAttributesClass=true")
+        enable_attributes_classes()
+    driver = request.getfixturevalue("driver")
     create_pvc("data", volumeAttributesClassName="gold")
     # As the scheduler does for a pod
     kubectl(f"annotate pvc data volume.kubernetes.io/selected-node={NODE}")
     if has_field_but_no_api:
         wait_for_event("data", needs("volumeattributesclasses", "1.34") + ", or 1.31 with storage.k8s.io/v1beta1")
-        cluster.restart_part("apiserver", usual_command)
     elif cluster.version.is_before("1.29"):
         # The API server drops the field.
         until("the PVC is bound", lambda: get("data")["status"]["phase"] == "Bound", 60)
     else:
         wait_for_event("data", "VolumeAttributesClass gold does not exist")
     delete_volumes(driver)
+    if has_field_but_no_api:
+        expect_no_complaint()
+        cluster.stop()
 
 
 @pytest.mark.needs_kubernetes("1.31", reason="VolumeAttributesClasses of v1beta1")
-def test_pvc_changes_its_volume_attributes_class_with_the_beta_or_stable_api(driver):
+def test_pvc_changes_its_volume_attributes_class_with_the_beta_or_stable_api(request):
     version = "storage.k8s.io/v1"
     if cluster.version.is_before("1.34"):
         version += "beta1"
-        gate = "--feature-gates=VolumeAttributesClass=true"
-        cluster.restart_part("apiserver", f"{cluster.commands['apiserver']} {gate} --runtime-config={version}=true")
-        cluster.restart_part("controllers", f"{cluster.commands['controllers']} {gate}")
+        enable_attributes_classes(f"--runtime-config={version}=true")
+        cluster.restart_part("controllers", f"{cluster.commands['controllers']} {ATTRIBUTES_GATE}")
+    driver = request.getfixturevalue("driver")
     for name, speed in [("silver", "1"), ("gold", "2")]:
         fields = {"metadata": {"name": name}, "driverName": NAME, "parameters": {"speed": speed}}
         api(f"/apis/{version}/volumeattributesclasses", fields)
@@ -192,6 +195,11 @@ def test_snapshots_begin_to_work_when_their_crds_are_installed(driver):
         assert LOG.read_text().count(f"install the CRD {crd}.storage.k8s.io") == 1
     expect_no_complaint()
     cluster.stop()
+
+
+def enable_attributes_classes(flags=""):
+    """Restarts the API server. Start our controllers afterwards, because a starting server denies their requests."""
+    cluster.restart_part("apiserver", f"{cluster.commands['apiserver']} {ATTRIBUTES_GATE} {flags}")
 
 
 def create_pvc(name, **spec):
