@@ -138,4 +138,6 @@ def choose_flags(random: Random, traits: Traits) -> dict[str, list[str]]:
     if random.random() < 0.5:
         for role_flags in flags.values():
             role_flags.append("--leader-election")
+            # With the defaults, a leader can lose its Lease on a busy machine.
+            role_flags += ["--leader-election-lease-duration=30s", "--leader-election-renew-deadline=27s"]
     return flags
