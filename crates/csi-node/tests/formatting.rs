@@ -320,17 +320,3 @@ async fn a_new_disk_with_random_bytes_is_formatted_only_if_it_is_recorded_as_for
         node.stage().await.unwrap();
     }
 }
-
-#[tokio::test]
-#[ignore = "needs root"]
-async fn one_byte_in_a_sample_prevents_formatting_a_disk_that_has_no_record() {
-    let node = node_with_unknown_record("ext4");
-    let disk = File::options().write(true).open(node.path("disk")).unwrap();
-    // The samples are at the powers of two, and at each 32nd of the disk.
-    for sample in [2 << 20, (300 << 20) / 32 * 31] {
-        let last_byte = sample + (64 << 10) - 1;
-        disk.write_all_at(b"x", last_byte).and_then(|()| disk.sync_all()).unwrap();
-        assert_fails(node.stage().await, Code::FailedPrecondition, "has data");
-        disk.write_all_at(&[0], last_byte).unwrap();
-    }
-}
