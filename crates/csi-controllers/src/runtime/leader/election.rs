@@ -388,7 +388,7 @@ mod tests {
         let takeovers: [fn(&mut Lease); 2] = [
             |lease| new_replica("older").write_renewal(lease, false),
             |lease| {
-                lease.spec.as_mut().unwrap().renew_time = Some(MicroTime(Timestamp::UNIX_EPOCH))
+                lease.spec.as_mut().unwrap().renew_time = Some(MicroTime(Timestamp::UNIX_EPOCH));
             },
         ];
         for take_over in takeovers {
