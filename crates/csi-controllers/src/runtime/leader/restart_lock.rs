@@ -49,7 +49,7 @@ impl RestartLock {
 }
 
 /// Returns the proof that the process with this identity has locked `key`. The proof depends on the
-/// identity, because other programs keep the annotation when they take the Lease.
+/// identity, because upstream sidecars keep the annotation when they take the Lease.
 pub(super) fn restart_proof(key: &str, process_identity: &str) -> String {
     hash(&[key, process_identity])
 }
