@@ -187,8 +187,6 @@ def _use(side: Side, plugin: Plugin, pvc: str, pv: str, handle: str) -> Action:
         yield Goal(f"attach {pvc}", lambda: side.get("VolumeAttachment", attachment, "status.attached"))
         side.save_state("VolumeAttachment", attachment, "while it is attached")
 
-    # Kubernetes adds this condition some time after the binding, and the saved state includes it.
-    yield Goal(f"mark {pvc} as unused", lambda: "Unused" in str(side.get(PVC, pvc, "status.conditions")))
     side.patch(PVC, pvc, {"spec": {"resources": {"requests": {"storage": "2Gi"}}}})
     yield Goal(f"expand {pvc}", lambda: side.size(PVC, pvc, "status.capacity") == 2 * GIB)
     yield Goal(f"expand the PV of {pvc}", lambda: side.size(PV, pv, "spec.capacity") == 2 * GIB)

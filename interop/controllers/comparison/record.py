@@ -12,7 +12,7 @@ from typing import Any, cast
 from controllers.api import Json, field
 from controllers.comparison.differences import Record
 from controllers.comparison.side import Side
-from controllers.comparison.signs import SIGNS
+from controllers.comparison.signs import SIGNS, sidecar_conditions
 
 VOLATILE = ["managedFields", "generation"]
 # The list fields that the test sorts before it compares them, because their order is arbitrary. The order of finalizers
@@ -52,6 +52,8 @@ class Recorder:
             record.calls.setdefault(method, []).append(self._normalize(json.loads(text)))
         for (kind, name), item in objects.items():
             item = self._normalize(item)
+            if kind == "PersistentVolumeClaim":
+                item["status"]["conditions"] = sidecar_conditions(item["status"])
             if kind == "CSIStorageCapacity":
                 del item["metadata"]["name"], item["metadata"]["uid"]
                 name = f"{item['storageClassName']} {json.dumps(field(item, 'nodeTopology', 'matchLabels'))}"

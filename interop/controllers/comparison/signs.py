@@ -29,19 +29,26 @@ SLOW_RETRY = "the first retry waits for the longest backoff"
 def signs_of(kind: str, item: Json) -> Iterator[str]:
     """Yields texts such as `Resizing` or `attachError: timeout`."""
     status: Json = item.get("status", {}) if kind in KINDS else {}
+    # A retry of the resizer races with the removal of a deleted PVC.
+    if kind == "PersistentVolumeClaim" and field(item, "metadata", "deletionTimestamp"):
+        return
     for key in ("attachError", "detachError", "error"):
         if key in status:
             yield _error_sign(key, status[key])
-    for condition in status.get("conditions", []):
+    for condition in sidecar_conditions(status):
         if condition["type"].endswith("Error"):
             yield _error_sign(condition["type"], condition)
-        # Kubernetes itself sets this condition.
-        elif condition["type"] != "Unused":
+        else:
             yield condition["type"]
     if stage := field(status, "allocatedResourceStatuses", "storage"):
         yield stage
     if stage := field(status, "modifyVolumeStatus", "status"):
         yield f"Modify{stage}"
+
+
+def sidecar_conditions(status: Json) -> list[Json]:
+    """Returns the conditions of a status without `Unused`, which Kubernetes adds after an arbitrary delay."""
+    return [condition for condition in status.get("conditions", []) if condition["type"] != "Unused"]
 
 
 def cause_of(sign: str) -> str:
