@@ -71,8 +71,7 @@ def test_registration_follows_the_label_of_the_node(afterwards):
     install("only_images")
     afterwards.callback(uninstall)
     log = "logs --namespace=huawei-csi daemonset/huawei-csi-node csi-node-driver-registrar"
-    until("the kubelet refuses", lambda: "is not allowed to modify labels" in kubectl(log), 30)
-    assert LABEL in kubectl(log)
+    until("the kubelet refuses", lambda: re.search(f"is not allowed to modify labels.*{LABEL}", kubectl(log)), 30)
     assert not is_registered(NAME)
     kubectl(f"label node {NODE} {LABEL}={NAME}")
     afterwards.callback(kubectl, f"label node {NODE} {LABEL}-")
