@@ -349,6 +349,7 @@ const FAULTS: &[(&str, AddFault)] = &[
     }),
     ("CSI-ID-174", |driver| {
         edit_process(driver, |process| process.extra_files = vec!["csi.lock".into()]);
+        edit_process(driver, |process| process.left_files = vec!["csi.lock".into()]);
     }),
     ("CSI-ID-175", |driver| {
         edit_restart(driver, |restart| restart.after_crash = Err("address in use".into()));

@@ -84,8 +84,11 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers keep trying to connect to a socket that has no server.",
         fix: "Remove the socket after the server has stopped.",
         test: Process(|process| {
-            let left = !process.left_files.is_empty() && process.exit_status.is_some();
-            fails_if!(left, "the driver left {} behind", process.left_files.join(", "))
+            // CSI-ID-174 reports the files next to the socket.
+            let mut left_files = process.left_files.clone();
+            left_files.retain(|name| !process.extra_files.contains(name));
+            let left = !left_files.is_empty() && process.exit_status.is_some();
+            fails_if!(left, "the driver left {} behind", left_files.join(", "))
         }),
     },
     Rule {
