@@ -2,7 +2,7 @@
 
 use csi_controllers::Controller::{Attacher, Provisioner, Resizer};
 use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::replaced_objects::{delete_attachment_and_wait, force_delete};
 use crate::{TestCluster, eventually, shared_volumes};
@@ -49,21 +49,30 @@ fn request_expansion(cluster: &TestCluster, resizer: &str) {
     cluster.api.patch("persistentvolumeclaims", "data", &patch);
 }
 
+/// Creates the PV of the PVC `data` while its CreateVolume call is running. `spec_for_name` gets
+/// the PV's name, and returns a spec with the volume source.
+async fn create_pv_during_create_volume(
+    cluster: &TestCluster,
+    spec_for_name: impl FnOnce(&str) -> Value,
+) {
+    cluster.driver.block_calls();
+    eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
+    let uid = cluster.pvc("data")["metadata"]["uid"].take();
+    let name = format!("pvc-{}", uid.as_str().unwrap());
+    let mut spec = spec_for_name(&name);
+    spec["claimRef"] = json!({"namespace": "default", "name": "data", "uid": uid});
+    cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+    cluster.driver.unblock_calls();
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_new_gce_disk_is_reported_as_leaked_if_its_pvc_is_bound_to_a_disk_of_that_name_in_another_zone()
  {
     let driver = "pd.csi.storage.gke.io";
     let cluster = start_with_in_tree_pvc(driver, driver).await;
-    cluster.driver.block_calls();
-    eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
-    let uid = cluster.pvc("data")["metadata"]["uid"].take();
-    let name = format!("pvc-{}", uid.as_str().unwrap());
-    let spec = json!({
-        "claimRef": {"namespace": "default", "name": "data", "uid": uid},
-        "csi": {"driver": driver, "volumeHandle": format!("zones/b/disks/vol-{name}")},
-    });
-    cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
-    cluster.driver.unblock_calls();
+    create_pv_during_create_volume(&cluster, |name| {
+json!({"csi": {"driver": driver, "volumeHandle": format!("zones/b/disks/vol-{name}")}})
+}).await;
     cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
 }
 
@@ -212,16 +221,11 @@ async fn a_new_vsphere_disk_is_reported_as_leaked_only_if_the_existing_pv_has_an
         cluster.driver.edit_created_volumes(|volume| {
             volume.volume_context.insert("initialvolumefilepath".into(), "[d] new.vmdk".into());
         });
-        cluster.driver.block_calls();
-        eventually("the call has begun", || cluster.driver.call_count("CreateVolume") == 1).await;
-        let uid = cluster.pvc("data")["metadata"]["uid"].take();
-        let name = format!("pvc-{}", uid.as_str().unwrap());
-        let spec = json!({
-            "claimRef": {"namespace": "default", "name": "data", "uid": uid},
-            "vsphereVolume": {"volumePath": path},
-        });
-        cluster.api.put("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
-        cluster.driver.unblock_calls();
+        create_pv_during_create_volume(
+            &cluster,
+            |_| json!({"vsphereVolume": {"volumePath": path}}),
+        )
+        .await;
         cluster.let_controllers_react_to("persistentvolumeclaims").await;
         let events = cluster.api.list("events");
         assert_eq!(events.iter().any(|event| event["reason"] == "PossibleLeak"), is_leaked);
