@@ -231,3 +231,27 @@ async fn a_new_vsphere_disk_is_reported_as_leaked_only_if_the_existing_pv_has_an
         assert_eq!(events.iter().any(|event| event["reason"] == "PossibleLeak"), is_leaked);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn replacing_an_in_tree_storage_class_after_a_rejected_pv_repeats_create_volume_only_for_new_parameters()
+ {
+    for (fs_type, expected_calls) in [("xfs", 1), ("ext4", 2)] {
+        let cluster =
+            start_with_in_tree_pvc("cinder.csi.openstack.org", "kubernetes.io/cinder").await;
+        cluster.api.forbid("POST persistentvolumes");
+        cluster.wait_for_event("ProvisioningFailed", "cannot create the PV").await;
+        let class = json!({
+            "metadata": {"uid": "second"},
+            "parameters": {"fsType": fs_type},
+            "reclaimPolicy": "Retain",
+        });
+        cluster.api.patch("storageclasses", "disk", &class);
+        cluster.let_controllers_react_to("storageclasses").await;
+        cluster.api.clear_faults();
+        eventually("the PVC is bound", || cluster.is_bound("data")).await;
+        let spec = cluster.api.list("persistentvolumes")[0]["spec"].take();
+        assert_eq!(spec["persistentVolumeReclaimPolicy"], "Retain");
+        assert_eq!(spec["cinder"]["fsType"], fs_type);
+        assert_eq!(cluster.driver.call_count("CreateVolume"), expected_calls);
+    }
+}

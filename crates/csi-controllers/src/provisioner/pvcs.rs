@@ -382,14 +382,25 @@ impl PvcReconciler {
             ProvisioningStep::Create => {
                 let selected_node = pvc.annotations().get(SELECTED_NODE_ANNOTATION);
                 attempts.begin_step("create", &(class.uid(), selected_node))?;
+                let class = self.translate_if_in_tree(class)?;
                 let request = Arc::new(self.build_request(pvc, class, attempts).await?);
                 self.create_volume(&request).await
             }
         }
     }
 
+    /// Translates an in-tree StorageClass for the driver, and returns any other one unchanged.
+    fn translate_if_in_tree(&self, class: Arc<StorageClass>) -> Result<Arc<StorageClass>, String> {
+        match self.context.driver.in_tree_plugin_named(&class.provisioner) {
+            Some(plugin) => plugin.storage_class_to_csi(Arc::unwrap_or_clone(class)).map(Arc::new),
+            None => Ok(class),
+        }
+    }
+
     /// Collects all inputs for the CreateVolume call of a PVC. This reads the topology of the
     /// nodes, and the PVC's VolumeAttributesClass and data source.
+    ///
+    /// `class` must be a result of [`Self::translate_if_in_tree`].
     async fn build_request(
         &self,
         mut pvc: Box<PersistentVolumeClaim>,
@@ -400,10 +411,6 @@ impl PvcReconciler {
         if !config.features.attributes_classes {
             pvc.spec.get_or_insert_default().volume_attributes_class_name = None;
         }
-        let class = match driver.in_tree_plugin_named(&class.provisioner) {
-            Some(plugin) => Arc::new(plugin.storage_class_to_csi(Arc::unwrap_or_clone(class))?),
-            None => class,
-        };
         // The source comes first, so that it is protected whatever fails afterwards.
         let source = Box::pin(self.resolve_and_protect_source(&pvc)).await?;
         let request = ProvisioningRequest::new(*pvc, class, config)?;

@@ -85,6 +85,7 @@ impl PvcReconciler {
             && let Some(pvc) = pending_pvc
             && matches!(next_step(&pvc, &class), ProvisioningStep::Create)
         {
+            let class = self.translate_if_in_tree(class)?;
             if request.created_volume.is_some() && class.parameters == request.class.parameters {
                 request.class = class;
             } else {
