@@ -389,6 +389,18 @@ mod tests {
         );
     }
 
+    /// The comparison with csi-translation-lib omits this case, where the library picks at random.
+    #[test]
+    fn a_csi_secret_parameter_takes_precedence_in_an_in_tree_portworx_storage_class() {
+        let provisioner_key = "csi.storage.k8s.io/provisioner-secret-name";
+        let parameters =
+            json!({"openstorage.io/auth-secret-name": "user", provisioner_key: "admin"});
+        let class = Portworx.storage_class_to_csi(storage_class(parameters, None)).unwrap();
+        let parameters = class.parameters.unwrap();
+        assert_eq!(parameters[provisioner_key], "admin");
+        assert_eq!(parameters["csi.storage.k8s.io/controller-expand-secret-name"], "user");
+    }
+
     #[test]
     fn an_in_tree_portworx_pv_has_a_secret_only_with_both_annotations() {
         let mut pv = pv_with(json!({}), json!({"portworxVolume": {"volumeID": "1"}}));
