@@ -112,7 +112,8 @@ def test_translate_in_tree_volumes(translation, judge, page):
     equal_objects: Counter[str] = Counter()
     for (call, driver, given), (ours, theirs) in zip(requests, pairs, strict=True):
         if (call, driver) == ("class_to_csi", PORTWORX):
-            # The library renames only this provisioner, and the upstream sidecars never read the new name.
+            # The library renames only this provisioner. external-provisioner reads the new name only to accept a
+            # data source, which we accept with every in-tree StorageClass.
             theirs["Ok"]["provisioner"] = given["provisioner"]
         if "Err" in theirs:
             outcome = BOTH_REFUSE
