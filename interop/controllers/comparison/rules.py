@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from controllers.comparison.deployment import Traits
 from controllers.comparison.differences import Difference
-from controllers.comparison.signs import OTHER, SECRET, SIGNS, UNREACHABLE, cause_of
+from controllers.comparison.signs import OUTDATED, SECRET, SIGNS, UNREACHABLE, cause_of
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ def is_error_of_interrupted_call(difference: Difference, _: Traits) -> bool:
 
 
 def is_error_of_outdated_cache(difference: Difference, _: Traits) -> bool:
-    return cause_of(sign_only_of_upstream(difference)) == OTHER
+    return cause_of(sign_only_of_upstream(difference)) == OUTDATED
 
 
 def is_progress_without_secret(difference: Difference, _: Traits) -> bool:

@@ -15,6 +15,7 @@ SIGNS = "Status on the way"
 # The kinds whose status the sidecars write
 KINDS = ["PersistentVolumeClaim", "VolumeAttachment", "VolumeSnapshotContent", "VolumeGroupSnapshotContent"]
 TIMEOUT, UNREACHABLE, SECRET, OTHER = "timeout", "unreachable driver", "missing Secret", "other cause"
+OUTDATED = "outdated object"
 # Maps the cause of an error to a pattern for its message. The first match counts.
 CAUSES = {
     "injected error": INJECTED_MESSAGE,
@@ -22,6 +23,8 @@ CAUSES = {
     # CloudNativePG looks for the first two texts. Go's client sometimes reports the server's reaction instead.
     TIMEOUT: "deadline exceeded|timed out|^Deadline Exceeded|code = DeadlineExceeded|terminated by RST_STREAM",
     SECRET: "[Ss]ecret|credentials",
+    # An upstream sidecar can see a new object before its PV or snapshot class has reached the cache.
+    OUTDATED: r"the object has been modified|(persistentvolume|snapshotclass\S+) \S+ not found",
 }
 SLOW_RETRY = "the first retry waits for the longest backoff"
 
