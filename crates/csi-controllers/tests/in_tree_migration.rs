@@ -70,9 +70,11 @@ async fn a_new_gce_disk_is_reported_as_leaked_if_its_pvc_is_bound_to_a_disk_of_t
  {
     let driver = "pd.csi.storage.gke.io";
     let cluster = start_with_in_tree_pvc(driver, driver).await;
-    create_pv_during_create_volume(&cluster, |name| {
-json!({"csi": {"driver": driver, "volumeHandle": format!("zones/b/disks/vol-{name}")}})
-}).await;
+    let spec_for_name = |name: &str| {
+        let handle = format!("zones/b/disks/vol-{name}");
+        json!({"csi": {"driver": driver, "volumeHandle": handle}})
+    };
+    create_pv_during_create_volume(&cluster, spec_for_name).await;
     cluster.wait_for_event("PossibleLeak", "its PV refers to another volume").await;
 }
 
