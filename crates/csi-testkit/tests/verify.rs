@@ -54,6 +54,25 @@ async fn verify_fake_driver(fault: Option<Fault>) -> Report {
 }
 
 #[tokio::test]
+async fn the_duration_of_a_call_follows_the_same_clock_as_its_timeout() {
+    const STALL: Duration = Duration::from_millis(100);
+    hide_stalls_from_timers();
+    let directory = temp_dir();
+    let endpoint = Endpoint::from_path(directory.path().join("csi.sock")).unwrap();
+    let _plugin = FakePlugin::start(&endpoint, &[]).unwrap();
+    // As on a very busy machine, the thread stalls before each request and response is read.
+    tokio::spawn(async {
+        loop {
+            std::thread::sleep(STALL);
+            tokio::task::yield_now().await;
+        }
+    });
+    let options = ObserveOptions { gentle: true, ..Default::default() };
+    let took = observe(&endpoint, &options).await.unwrap().plugin.probe.calls[0].took;
+    assert!(took < STALL, "{took:?}");
+}
+
+#[tokio::test]
 async fn a_driver_built_with_the_csi_identity_crate_passes_the_conformance_checks_in_strict_mode() {
     hide_stalls_from_timers();
     let directory = temp_dir();

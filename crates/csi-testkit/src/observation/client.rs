@@ -1,6 +1,6 @@
 //! A low-level gRPC client that reports protocol violations, and can abandon a call before its end.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use csi_identity::Endpoint;
@@ -10,7 +10,7 @@ use http::{Request, StatusCode};
 use prost::Message;
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use super::{Answers, Call, Failure};

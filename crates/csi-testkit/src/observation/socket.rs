@@ -7,7 +7,7 @@
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use csi_identity::Endpoint;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerRpc;
@@ -17,7 +17,7 @@ use csi_proto::csi::v1::{GetPluginInfoRequest, ProbeResponse, ValidateVolumeCapa
 use futures_util::future::join_all;
 use grpc_socket::{Authority, Channel, ConnectError, ConnectOptions};
 use prost::Message;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::client::{CallTarget, GrpcConnection, RecordingClient};
 use super::{Answers, Call, Failure, NoAnswer, ObserveOptions, Socket};
