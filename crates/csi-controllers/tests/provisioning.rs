@@ -474,6 +474,32 @@ async fn if_the_storage_class_is_replaced_after_a_lost_create_volume_response_th
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_volume_without_a_pv_is_reported_as_a_possible_leak_if_its_storage_class_gets_other_parameters()
+ {
+    for (parameters, expected_warnings) in [(json!(null), 0), (json!({"pool": "other"}), 1)] {
+        let cluster = TestCluster::start().await;
+        cluster.api.forbid("POST persistentvolumes");
+        cluster.run_controllers();
+        cluster.create_pvc("data", &[]);
+        cluster.wait_for_event("ProvisioningFailed", "cannot create the PV").await;
+        let first_id = cluster.driver.volume_ids().remove(0);
+        let class = json!({"metadata": {"uid": "new"}, "parameters": parameters});
+        cluster.api.patch("storageclasses", "disk", &class);
+        cluster.let_controllers_react_to("storageclasses").await;
+        cluster.api.clear_faults();
+        eventually("the PVC is bound", || cluster.is_bound("data")).await;
+        // Warnings are written in order, so this one follows any report of a leak.
+        cluster.driver.fail_next_calls([Status::internal("marker")]);
+        cluster.create_pvc("later", &[]);
+        cluster.wait_for_event("ProvisioningFailed", "marker").await;
+        let warnings = cluster.event_messages("PossibleLeak");
+        assert_eq!(warnings.len(), expected_warnings, "{warnings:?}");
+        assert!(warnings.iter().all(|warning| warning.contains(&format!("ID {first_id} "))));
+        assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_driver_without_create_delete_volume_gets_neither_call() {
     let mut cluster = TestCluster::start().await;
     let name = crate::fake_driver::DRIVER_WITHOUT_PROVISIONING;

@@ -323,6 +323,17 @@ impl PvcReconciler {
         volume_id: Option<&str>,
         reason: &str,
     ) -> Result<(), ReconcileError> {
+        self.emit_leak_warning(request, volume_id, reason);
+        self.protection.finish_request(request).await
+    }
+
+    /// Emits a warning event that the volume of a request might exist without a PV.
+    pub(super) fn emit_leak_warning(
+        &self,
+        request: &ProvisioningRequest,
+        volume_id: Option<&str>,
+        reason: &str,
+    ) {
         let with_id = volume_id.map(|id| format!(" with the ID {id}")).unwrap_or_default();
         let on_node = self.on_node_suffix();
         let message = format!(
@@ -331,7 +342,6 @@ impl PvcReconciler {
             request.name
         );
         self.context.events.report_leak(request.pvc_ref.clone(), &message);
-        self.protection.finish_request(request).await
     }
 
     /// Deletes a newly created volume that its PVC cannot use. If DeleteVolume fails, the

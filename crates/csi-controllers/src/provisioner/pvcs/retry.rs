@@ -90,7 +90,12 @@ impl PvcReconciler {
                 request.class = class;
             } else {
                 let new_request = self.build_request(Box::new(pvc), class, attempts).await?;
-                request.created_volume = None;
+                if let Some(volume) = request.created_volume.take() {
+                    // The new call may return the same volume, which then still gets its PV.
+                    let reason = "its StorageClass was replaced, so its PVC may get another \
+                                  volume; wait until the PVC is bound or deleted";
+                    self.emit_leak_warning(&request, Some(&volume.volume_id), reason);
+                }
                 request = supersede_request(request, new_request);
             }
         }
