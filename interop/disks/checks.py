@@ -15,7 +15,7 @@ from disks.client import CallError
 from disks.host import KEEP_FREE, KUBELET
 from disks.linux import MIB
 from disks.model import Image, Violation
-from disks.waiting import DEFAULT_TIMEOUT, soon
+from disks.waiting import DEFAULT_TIMEOUT, TIME_FACTOR, soon
 from disks.workload import Workload
 
 # The tolerance for GetCapacity, in bytes. The reported capacity is allowed to be lower than expected by this margin
@@ -147,7 +147,7 @@ class Checks:
         if invariant in self.history.ignored or soon(lambda: not problem(), seconds):
             return
         if details := problem():
-            self.history.violate(invariant, f"after {seconds} s: {details}")
+            self.history.violate(invariant, f"after {seconds * TIME_FACTOR} s: {details}")
 
     def _pool_faults(self) -> str | None:
         self.restart_exited_driver()

@@ -12,6 +12,7 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from disks.linux import MIB
+from disks.waiting import TIME_FACTOR
 
 
 class CallError(Exception):
@@ -59,7 +60,7 @@ class Client:
         path, request, response = _methods()[method]
         stub = self.channel.unary_unary(path, request.SerializeToString, response.FromString)
         try:
-            return stub(request(**fields), timeout=timeout)
+            return stub(request(**fields), timeout=timeout * TIME_FACTOR)
         except grpc.RpcError as error:
             raise CallError(method, error.code().name, error.details() or "") from None
 

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import shlex
+import shutil
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,8 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from disks import linux
+from harness import conda
 from harness.processes import BUILT
 
+HELM = "4.2.0"
 NODE = "node-1"
 # The test removes these flags from the driver's arguments, because they need an API server.
 CLUSTER_OPTIONS = ("--controllers", "--publish-identity", "--gate-on-readiness", "--startup-taint")
@@ -35,6 +38,11 @@ class Version:
     def released(commit: str) -> "Version":
         """Returns the paths of a release's binary and chart, which `harness.build.releases` builds."""
         return Version(BUILT / commit / "csi-driver-loop", BUILT / commit / "deploy/charts/csi-driver-loop")
+
+
+def find_helm() -> str:
+    """Returns the path of `helm`, and installs it if this machine has none."""
+    return shutil.which("helm") or str(conda.install("kubernetes-helm", HELM) / "helm")
 
 
 def start(version: Version, values: str, log: Path, wrapper: Sequence[str] = ()) -> subprocess.Popen[bytes]:

@@ -16,7 +16,7 @@ from disks.client import Client, Snapshot, Volume, code
 from disks.container import Version
 from disks.disk import Disk
 from disks.linux import MIB
-from disks.waiting import soon
+from disks.waiting import TIME_FACTOR, soon
 from harness.processes import Failure
 
 # The directory that acts as `/` of the simulated node. The node's root disk (its system disk) is mounted here.
@@ -159,7 +159,7 @@ class Host:
             if not soon(lambda: not self.is_running(), 5):
                 # Thaw the volumes, because even SIGKILL cannot end a thread that is blocked on a frozen file system.
                 self.thaw()
-            self.process.wait(30)
+            self.process.wait(30 * TIME_FACTOR)
         for group in groups:
             with suppress(ChildProcessError):
                 while True:
@@ -170,13 +170,14 @@ class Host:
         assert self.process
         command = ["nsenter", f"--target={self.process.pid}", "--mount", "/driver", *arguments]
         environment = {"PATH": "/usr/sbin:/usr/bin", "NODE_NAME": container.NODE}
+        timeout = 60 * TIME_FACTOR
         return subprocess.run(
-            command, input=answer, env=environment, capture_output=True, text=True, timeout=60, check=False
+            command, input=answer, env=environment, capture_output=True, text=True, timeout=timeout, check=False
         )
 
     def metrics(self) -> str:
         """Returns the driver's Prometheus metrics, or an empty string if the driver does not respond."""
-        connection = http.client.HTTPConnection("127.0.0.1", HTTP_PORT, timeout=10)
+        connection = http.client.HTTPConnection("127.0.0.1", HTTP_PORT, timeout=10 * TIME_FACTOR)
         try:
             connection.request("GET", "/metrics")
             return connection.getresponse().read().decode()

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from disks.waiting import TIME_FACTOR
 from harness.loop_devices import backing_file, backing_files
 from harness.processes import Argument, Failure
 
@@ -150,7 +151,7 @@ def detach_all(word: str, seconds: float = 20) -> None:
     """Detaches the loop devices whose backing file has `word` in its name. Unmount the devices first."""
     start = time.monotonic()
     while devices := loop_devices(word):
-        if time.monotonic() > start + seconds:
+        if time.monotonic() > start + seconds * TIME_FACTOR:
             raise Failure(f"cannot detach {devices}")
         for device in devices:
             # Open the device and check its backing file again, in case another process has reused the device meanwhile.

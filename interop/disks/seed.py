@@ -17,11 +17,12 @@ from disks.faults import Faults
 from disks.layout import Layout
 from disks.maintenance import Operator
 from disks.model import INVARIANTS, History, Violation
+from disks.waiting import TIME_FACTOR
 from disks.workload import Workload
 from harness.processes import RUN, Failure
 
 ROUNDS = 20
-TIME_LIMIT = 300
+TIME_LIMIT = 300 * TIME_FACTOR
 
 
 def run_rounds(workload: Workload, random: Random) -> None:

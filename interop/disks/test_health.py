@@ -8,7 +8,7 @@ import pytest
 from disks import linux
 from disks.disk import FILE_SYSTEMS
 from disks.host import ROOT
-from disks.waiting import soon
+from disks.waiting import TIME_FACTOR, soon
 
 NOBODY = 65534
 
@@ -41,7 +41,8 @@ def test_an_idle_disk_gets_no_requests(node):
     time.sleep(12)
     linux.sync(disk.path)
     before = disk.requests()
-    assert not soon(lambda: node.client.capacity("slow") and node.metrics() and disk.requests() != before, 25)
+    seconds = 25 / TIME_FACTOR
+    assert not soon(lambda: node.client.capacity("slow") and node.metrics() and disk.requests() != before, seconds)
 
 
 def test_a_read_only_disk_gives_its_data(node):

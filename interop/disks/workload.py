@@ -17,6 +17,7 @@ from disks.client import CallError, Snapshot, Volume
 from disks.layout import Layout
 from disks.linux import MIB
 from disks.model import PAGE, History, Image, pages, pattern
+from disks.waiting import TIME_FACTOR
 
 MAX_IMAGES = 24
 
@@ -84,7 +85,7 @@ class Workload:
 
         A timeout can be normal. For example, a write blocks while its volume is frozen for a snapshot.
         """
-        _, running = futures.wait([task.future for task in self.tasks.values() if task.future], seconds)
+        _, running = futures.wait([task.future for task in self.tasks.values() if task.future], seconds * TIME_FACTOR)
         for image, task in list(self.tasks.items()):
             if task.future and task.future not in running:
                 is_final, task.future = task.future.result(), None
