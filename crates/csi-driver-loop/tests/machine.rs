@@ -1,5 +1,5 @@
-//! Tests the online expansion of ext4, which even root may not do on every machine.
-//! `interop/kernels` runs these tests in a virtual machine.
+//! Tests the online expansion of ext4, which even root may not do on every machine, and changes
+//! to free loop devices. `interop/kernels` runs these tests in a virtual machine.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -98,4 +98,16 @@ async fn node_stage_repairs_an_ext4_that_has_errors_so_that_a_later_expansion_su
     node.unstage(&volume).await.unwrap();
     node.stage(&volume, mount_capability("ext4")).await.unwrap();
     expand_and_check(&mut node, &volume, 200 * MIB).await;
+}
+
+#[tokio::test]
+#[ignore = "needs interop/kernels"]
+async fn a_volume_is_writable_on_a_loop_device_that_its_previous_user_has_write_protected() {
+    let (mut node, volume) = start_with_volume(true).await;
+    node.unstage(&volume).await.unwrap();
+    let free_device = run("losetup", &["--find"]);
+    run("blockdev", &["--setro", free_device.trim()]);
+    node.stage(&volume, mount_capability("ext4")).await.unwrap();
+    assert_eq!(node.devices(), [free_device.trim()]);
+    fs::write(format!("{}/file", node.staging_path(&volume)), "new").unwrap();
 }

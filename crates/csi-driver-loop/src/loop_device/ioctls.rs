@@ -4,7 +4,7 @@
 //! [`PinnedPath`](crate::host_mounts::PinnedPath), because it resolves the path again. It could
 //! also outlive a killed driver, and attach an image a second time.
 
-use std::ffi::c_void;
+use std::ffi::{c_int, c_void};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
@@ -14,12 +14,13 @@ use std::ptr;
 use std::thread::sleep;
 use std::time::Duration;
 
+use linux_raw_sys::ioctl::BLKROSET;
 use linux_raw_sys::loop_device::{
     LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LO_FLAGS_READ_ONLY, LOOP_CONFIGURE, LOOP_CTL_ADD,
     LOOP_CTL_GET_FREE, LOOP_CTL_REMOVE, LOOP_GET_STATUS64, loop_config, loop_info64,
 };
 use rustix::io::Errno;
-use rustix::ioctl::{Getter, Ioctl, IoctlOutput, Opcode, ioctl};
+use rustix::ioctl::{Getter, Ioctl, IoctlOutput, Opcode, Setter, ioctl};
 
 use super::{FileId, LoopDevice};
 
@@ -57,6 +58,8 @@ pub(super) fn attach(
             File::options().read(true).write(!settings.is_read_only).open(device.path())?;
         let config = build_config(image, display_path, settings);
         send(&writable_file, LoopRequest::Configure(Box::new(config)))?;
+        // If this fails, a writable mount reports the write protection.
+        let _ = clear_write_protection(&writable_file);
         // Some kernels do not mount a device that is open for writing.
         io::Result::Ok((device, File::open(device.path())?))
     };
@@ -86,6 +89,14 @@ pub(super) fn add(device: LoopDevice) -> io::Result<()> {
 /// Removes a free loop device from the kernel.
 pub(super) fn remove(device: LoopDevice) -> io::Result<()> {
     send_to_control(LoopRequest::Remove(device)).map(drop)
+}
+
+/// Undoes a `blockdev --setro` of the device's previous user, which the kernel keeps for the next
+/// image. A device that was attached read-only stays read-only.
+#[expect(unsafe_code, reason = "see `send`")]
+fn clear_write_protection(device: &File) -> rustix::io::Result<()> {
+    // SAFETY: this request only reads an `int`.
+    unsafe { ioctl(device, Setter::<{ BLKROSET as Opcode }, c_int>::new(0)) }
 }
 
 /// Returns whether an error means that another program has taken or replaced the free loop device.
