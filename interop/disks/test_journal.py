@@ -1,13 +1,15 @@
 """Tests that changes which exist only in a volume's ext4 journal survive the next mount."""
 
 import os
+from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
 from disks import linux
 from disks.client import code
 from disks.host import ROOT
-from disks.linux import MIB
+from disks.linux import GIB, MIB
 from disks.node import overwrite
 from disks.waiting import soon
 
@@ -20,7 +22,49 @@ def disk(node, request):
     return disk
 
 
-def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
+def read_only(volume):
+    return replace(volume, mount_options=("ro",))
+
+
+@pytest.mark.parametrize(
+    ("disk", "fs", "rescue"),
+    [("ext4", "ext4", "pod"), ("ext4", "xfs", "pod"), ("ext4", "ext4", "read-only"), ("xfs", "ext4", "larger clone")],
+    indirect=["disk"],
+)
+def test_all_synced_files_return_after_an_unmount_on_a_full_disk(node, disk, fs, rescue):
+    volume = node.create(size=GIB, fs=fs, thin=True)
+    root, synced = node.client.mount(volume).parent, {}
+    disk.occupy("foreign", 12 * MIB)
+    with suppress(OSError):
+        for name in map(str, range(100)):
+            data = os.urandom(MIB // 4)
+            with (root / name).open("wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+            synced[name] = data
+    assert 0 < len(synced) < 100
+    node.client.unmount(volume)
+    for attempt in (read_only(volume), volume):
+        refusal = node.refusal(attempt)
+        assert not refusal or "spare-space" in refusal
+        node.client.unmount(volume)
+    (disk.path / ("spare-space" if rescue == "pod" else "foreign")).unlink()
+    if rescue == "read-only":
+        volume = read_only(volume)
+    elif rescue == "larger clone":
+        volume = node.volume(size=2 * GIB, thin=True, source=volume)
+        assert soon(lambda: code(node.client.create, volume) == "OK")
+    assert soon(lambda: not node.refusal(volume)), node.refusal(volume)
+    root = node.client.target_path(volume)
+    assert [name for name, data in synced.items() if (root / name).read_bytes() != data] == []
+
+
+@pytest.mark.parametrize("situation", ["power cut", "failed unmount", "failed unmount before Linux 5.2"])
+def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path, situation):
+    if "before Linux 5.2" in situation:
+        node.stop()
+        node.start(["strace", "-f", "--seccomp-bpf", "-qq", "--trace=fsopen", "--inject=fsopen:error=ENOSYS"])
     size = MIB // 2
     volume = node.write(node.create(thin=True), "\0" * size)
     image, synced = disk.path / f"volumes/{volume.name}.img", tmp_path / "synced"
@@ -30,6 +74,9 @@ def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
     blocks = ",".join(linux.run("debugfs", "-R", "blocks data", image).split())
     (tmp_path / "script").write_text(f"journal_open\njournal_write -b {blocks} {synced}\njournal_close\n")
     linux.run("debugfs", "-w", "-f", tmp_path / "script", image)
+    if "failed unmount" in situation:
+        for command in ("feature -needs_recovery", "set_super_value state 3"):
+            linux.run("debugfs", "-w", "-R", command, image)
     # Deallocate the image's blocks that contain only zeros, so that replaying the journal needs free disk space.
     linux.run("fallocate", "--dig-holes", image)
     # Set an old modification time. Otherwise, the driver would assume that a backup tool is still writing the image,
@@ -37,7 +84,7 @@ def test_a_mount_on_a_full_disk_keeps_the_journal(node, disk, tmp_path):
     os.utime(image, (0, 0))
     linux.sync(disk.path)
     disk.occupy("foreign", 0)
-    refusals = [node.refusal(volume) for _ in range(3)]
+    refusals = [node.refusal(attempt) for attempt in (read_only(volume), volume, volume)]
     (disk.path / "foreign").unlink()
     assert soon(lambda: code(node.client.mount, volume) == "OK")
     assert node.read(volume).count("x") == size

@@ -67,7 +67,8 @@ use crate::volume::NodeVolume;
 ///
 /// After a crash or a power cut, the next writable staging finds the marker. The service repairs
 /// the allocation metadata with `e2fsck -f -y`, and grows the filesystem again. If other software
-/// or an older release mounts the disk next, run that command yourself.
+/// or an older release mounts the disk next, free space if the storage is full, keep a copy of the
+/// disk on other storage, and then run that command yourself.
 ///
 /// The service still mounts a filesystem that cannot grow, and logs the reason. NodeGetVolumeHealth
 /// then reports the volume as degraded, with the reason `FileSystemTooSmall`. This reason also
@@ -86,6 +87,8 @@ use crate::volume::NodeVolume;
 /// | The disk does not appear | UNAVAILABLE after the [time limit](Self::time_limit) |
 /// | [`Storage::record`] fails or hangs | A filesystem that was mounted before is mounted, with a warning. Pods of other disks wait |
 /// | The disk cannot be read | New pods wait |
+/// | An ext4 journal has changes | The kernel replays them before any check or mount. While it cannot, as on full storage, even a read-only mount returns UNAVAILABLE. If damage prevents the replay, the call returns DATA_LOSS |
+/// | A failed unmount has cleared `needs_recovery`, although the journal has changes | The service sets that flag again, if the disk is writable and unused. It returns DATA_LOSS and writes nothing if no error is recorded, the journal is older than the last mount or check, the superblock is damaged, or the filesystem is ext3 or has multi-mount protection |
 /// | An ext4 has errors | `e2fsck -p` repairs them before a writable mount. If it cannot, the call returns DATA_LOSS |
 /// | The source has a filesystem other than `fsType` | The service mounts the filesystem as it is, and logs a warning. For a disk, only the first 4 KiB decide the type, because no file can reach them |
 /// | The disk has a partition table, LUKS, Btrfs or no filesystem | FAILED_PRECONDITION |

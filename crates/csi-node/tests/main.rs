@@ -12,6 +12,7 @@ mod growing;
 mod health;
 mod holders;
 mod inline;
+mod journal;
 #[cfg(feature = "virtual-machine")]
 mod machine;
 mod options;

@@ -12,6 +12,10 @@ use crate::mount::operations::mount;
 use crate::mount::options::{MountOption, MountOptions};
 use crate::tool::{ToolTimeout, run_tool, run_with_own_mount_table, tool_error};
 
+/// What an error says before it names a repair tool, because such a tool loses data on full storage.
+pub(super) const REPAIR_PREPARATION: &str =
+    "first free space if the storage is full, then keep a copy of the volume on other storage";
+
 /// A type of filesystem that the service supports on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileSystem {
@@ -121,7 +125,8 @@ impl FileSystem {
         matches!((self, option.name()), (_, "norecovery") | (Self::Ext4, "noload"))
     }
 
-    /// Returns `options`, changed so that the mount does not write to the disk at all.
+    /// Returns `options`, changed so that the mount leaves the journal as it is. Unless the disk is
+    /// write-protected, ext4 may still free the files that were deleted but open at a crash.
     ///
     /// Adds `norecovery`, and drops the journal and quota options that the kernel would then
     /// reject.
@@ -209,7 +214,7 @@ fn escape_for_mount_table(path: &Path) -> String {
 
 /// Returns a DATA_LOSS error that tells the operator to repair the filesystem by hand.
 pub(crate) fn damaged_filesystem_error(reason: &str) -> Status {
-    let advice = "repair the volume by hand, with e2fsck or xfs_repair";
+    let advice = format!("{REPAIR_PREPARATION}, and only then run e2fsck or xfs_repair");
     Status::data_loss(format!("the filesystem is damaged; {advice}: {reason}"))
 }
 

@@ -20,14 +20,15 @@ use std::time::Duration;
 
 use tonic::Status;
 
+use super::e2fsck;
 use super::file_system::{FileSystem, damaged_filesystem_error};
-use super::superblock::{Superblock, is_zero};
-use super::{e2fsck, journal};
+use super::journal::{self, JournalState};
+use super::superblock::{
+    CHECKSUM_OFFSET, EXT4_SUPERBLOCK, Superblock, has_valid_checksum, is_zero,
+};
 use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
 use crate::tool::{ToolTimeout, output, run_with_own_mount_table, tool_error};
 
-/// The byte range of a disk that holds the ext4 superblock.
-const SUPERBLOCK: Range<usize> = 1024..2048;
 /// The length in bytes of the text that is written to the start of a disk to show that an offline
 /// resize is in progress.
 const MARKER_LENGTH: usize = 64;
@@ -36,8 +37,6 @@ const MARKER_LENGTH: usize = 64;
 /// Before an offline resize, a backup of the 1 KiB superblock and a "resize in progress" text are
 /// written to the first KiB of the disk. The backup omits this padding, so that both fit.
 const PADDING: Range<usize> = CHECKSUM_OFFSET - MARKER_LENGTH..CHECKSUM_OFFSET;
-/// The offset of the checksum within an ext4 superblock.
-const CHECKSUM_OFFSET: usize = 1020;
 /// The text that is written to the start of a disk to show that an offline resize is in progress.
 /// On the disk, the time of the filesystem's last mount follows this text.
 const MARKER_TEXT: &str = "csi-node: resize2fs runs; last mount ";
@@ -59,7 +58,7 @@ pub(crate) fn check_possible(device: &BlockDevice) -> Result<(), Status> {
         "the filesystem has a feature that makes an offline resize unsafe".to_owned()
     } else if device.size()? > max_size {
         format!("beyond {max_size} bytes, resize2fs would have to move data")
-    } else if !is_zero(&device.read(0, IO_BLOCK_SIZE)?[..SUPERBLOCK.start]) {
+    } else if !is_zero(&device.read(0, IO_BLOCK_SIZE)?[..EXT4_SUPERBLOCK.start]) {
         "the boot sectors of the disk are in use".to_owned()
     } else {
         return Ok(());
@@ -72,7 +71,7 @@ pub(crate) fn check_possible(device: &BlockDevice) -> Result<(), Status> {
 /// Call [`check_possible`] first, and call [`recover`] before the next mount.
 pub(crate) fn grow(device: &BlockDevice, timeout: Duration) -> Result<(), Status> {
     // `e2fsck -n` and `resize2fs -f` both ignore the journal.
-    if journal::is_pending(device)? {
+    if JournalState::read(device)? != JournalState::Empty {
         return Err(Status::unavailable(
             "the unmount could not empty the journal; is the storage full?",
         ));
@@ -87,7 +86,7 @@ pub(crate) fn grow(device: &BlockDevice, timeout: Duration) -> Result<(), Status
         let reason = format!("the filesystem fails its check: {}", error.message());
         return Err(Status::new(error.code(), reason));
     }
-    let mut backup = device.read(0, IO_BLOCK_SIZE)?[SUPERBLOCK].to_vec();
+    let mut backup = device.read(0, IO_BLOCK_SIZE)?[EXT4_SUPERBLOCK].to_vec();
     backup.drain(PADDING);
     // The marker is written first, so that the backup is never on the disk without the marker.
     device.write(0, &marker(device)?)?;
@@ -119,11 +118,11 @@ pub(crate) fn recover(device: &BlockDevice, timeout: Duration) -> Result<(), Sta
 /// Restores the ext4 superblock from the backup copy that was written to the disk before an offline
 /// resize. Does so only if the superblock has an invalid checksum and the copy has a valid one.
 fn restore_superblock_if_damaged(device: &BlockDevice, first_block: &[u8]) -> Result<(), Status> {
-    let current = &first_block[SUPERBLOCK];
-    let mut backup = first_block[MARKER_LENGTH..SUPERBLOCK.start].to_vec();
+    let current = &first_block[EXT4_SUPERBLOCK];
+    let mut backup = first_block[MARKER_LENGTH..EXT4_SUPERBLOCK.start].to_vec();
     backup.splice(PADDING.start..PADDING.start, current[PADDING].iter().copied());
     if !has_valid_checksum(current) && has_valid_checksum(&backup) {
-        device.write(SUPERBLOCK.start as u64, &backup)?;
+        device.write(EXT4_SUPERBLOCK.start as u64, &backup)?;
     }
     Ok(())
 }
@@ -169,20 +168,6 @@ fn marker(device: &BlockDevice) -> Result<Vec<u8>, Status> {
 /// Erases what an offline resize has written to the first KiB of the disk: first the backup copy of
 /// the superblock, and then the text that marks the resize as in progress.
 fn remove_marker(device: &BlockDevice) -> Result<(), Status> {
-    device.write(MARKER_LENGTH as u64, &[0; SUPERBLOCK.start - MARKER_LENGTH])?;
+    device.write(MARKER_LENGTH as u64, &[0; EXT4_SUPERBLOCK.start - MARKER_LENGTH])?;
     device.write(0, &[0; MARKER_LENGTH])
-}
-
-/// Returns whether an ext4 superblock matches its checksum, which is a CRC-32C without the final
-/// inversion. Returns false if the filesystem lacks the feature `metadata_csum`.
-fn has_valid_checksum(superblock: &[u8]) -> bool {
-    const CRC32C_POLYNOMIAL: u32 = 0x82f6_3b78;
-    let mut crc = u32::MAX;
-    for &byte in &superblock[..CHECKSUM_OFFSET] {
-        crc ^= u32::from(byte);
-        for _ in 0..8 {
-            crc = (crc >> 1) ^ ((crc & 1) * CRC32C_POLYNOMIAL);
-        }
-    }
-    crc.to_le_bytes() == superblock[CHECKSUM_OFFSET..]
 }

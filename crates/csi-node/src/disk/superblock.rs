@@ -6,6 +6,7 @@
 use std::fmt::Display;
 use std::fs::File;
 use std::io::Read;
+use std::ops::Range;
 use std::path::Path;
 
 use tonic::Status;
@@ -25,6 +26,11 @@ use crate::kernel::device::{BlockDevice, IO_BLOCK_SIZE};
 pub fn sector_size(image: &Path) -> Result<u32, Status> {
     Ok(Superblock::read_from_image(image)?.sector_size)
 }
+
+/// The byte range of a disk that holds the ext4 superblock.
+pub(super) const EXT4_SUPERBLOCK: Range<usize> = 1024..2048;
+/// The offset of the checksum within an ext4 superblock.
+pub(super) const CHECKSUM_OFFSET: usize = 1020;
 
 /// The offset of the Btrfs superblock on a disk. A disk whose first block has only zeros is read up
 /// to here, to find Btrfs or the headers of RAID, bcache and ZFS.
@@ -52,9 +58,19 @@ pub(crate) struct Superblock {
     pub(crate) log_size: u64,
     /// The time of the last writable mount of ext4, in seconds since the Unix epoch. 0 for XFS.
     pub(crate) mount_time: u64,
+    /// The time of the last writable mount or full `e2fsck`, whichever came later. 0 for XFS.
+    pub(super) last_use_time: u64,
+    /// Whether ext4 has the feature `fast_commit`.
+    pub(super) has_fast_commits: bool,
+    /// Whether ext4 has recorded an error that no `e2fsck` has repaired yet.
+    pub(super) has_errors: bool,
+    /// Whether ext4 has the feature `metadata_csum`.
+    pub(super) has_checksums: bool,
+    /// Whether ext4 has the feature `mmp`, for disks that several hosts can reach.
+    pub(super) has_multi_mount_protection: bool,
     /// The inode number of the root directory.
     pub(crate) root_inode: u64,
-    /// Whether the ext4 journal has to be replayed. `None` for XFS, and for ext4 without a journal.
+    /// Whether a mount replays the ext4 journal. `None` for XFS, and for ext4 without a journal.
     ///
     /// The kernel sets this flag for a writable mount, and clears it at an unmount or a freeze.
     pub(crate) needs_recovery: Option<bool>,
@@ -136,7 +152,7 @@ impl Superblock {
             return None;
         }
         let little_endian =
-            |offset: usize, length: usize| big_endian(block[offset..offset + length].iter().rev());
+            |offset: usize, length: usize| little_endian(&block[offset..offset + length]);
 
         let has_journal = block[92] & 4 != 0;
         let has_sparse_super2 = block[93] & 2 != 0;
@@ -153,6 +169,8 @@ impl Superblock {
         let blocks_per_group = little_endian(32, 4).max(1);
         let inodes_per_group = little_endian(40, 4);
         let mount_time = little_endian(44, 4);
+        let mount_count = little_endian(52, 2);
+        let check_time = little_endian(64, 4);
         let inode_size = little_endian(88, 2).max(128);
         let reserved_descriptor_blocks = little_endian(206, 2);
         let descriptor_size = if has_64_bits { little_endian(254, 2).clamp(32, 1024) } else { 32 };
@@ -188,6 +206,12 @@ impl Superblock {
             max_size_in_place,
             log_size: 0,
             mount_time,
+            // A check resets the count. The times can come from the clocks of different nodes.
+            last_use_time: if mount_count == 0 { check_time } else { mount_time },
+            has_fast_commits: block[93] & 4 != 0,
+            has_errors: block[58] & 2 != 0,
+            has_checksums: block[101] & 4 != 0,
+            has_multi_mount_protection: block[97] & 1 != 0,
             root_inode: 2,
             needs_recovery: has_journal.then_some(needs_recovery),
         })
@@ -213,10 +237,31 @@ impl Superblock {
             max_size_in_place: 0,
             log_size: log_blocks * block_size,
             mount_time: 0,
+            last_use_time: 0,
+            has_fast_commits: false,
+            has_errors: false,
+            has_checksums: false,
+            has_multi_mount_protection: false,
             root_inode: big_endian(&block[56..64]),
             needs_recovery: None,
         })
     }
+}
+
+/// Sets the flag `needs_recovery` in an ext4 superblock. A valid checksum stays valid.
+pub(super) fn set_needs_recovery(superblock: &mut [u8]) {
+    let has_checksum = has_valid_checksum(superblock);
+    superblock[96] |= 4;
+    if has_checksum {
+        let new_checksum = checksum(superblock);
+        superblock[CHECKSUM_OFFSET..].copy_from_slice(&new_checksum);
+    }
+}
+
+/// Returns whether an ext4 superblock matches its checksum. Returns false if the filesystem lacks
+/// the feature `metadata_csum`.
+pub(super) fn has_valid_checksum(superblock: &[u8]) -> bool {
+    checksum(superblock) == superblock[CHECKSUM_OFFSET..]
 }
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
@@ -224,8 +269,26 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 }
 
 /// Reads up to eight bytes as a big-endian number.
-fn big_endian<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
+pub(super) fn big_endian<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
     bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// Reads up to eight bytes as a little-endian number.
+pub(super) fn little_endian(bytes: &[u8]) -> u64 {
+    big_endian(bytes.iter().rev())
+}
+
+/// Computes the checksum of an ext4 superblock, which is a CRC-32C without the final inversion.
+fn checksum(superblock: &[u8]) -> [u8; 4] {
+    const CRC32C_POLYNOMIAL: u32 = 0x82f6_3b78;
+    let mut crc = u32::MAX;
+    for &byte in &superblock[..CHECKSUM_OFFSET] {
+        crc ^= u32::from(byte);
+        for _ in 0..8 {
+            crc = (crc >> 1) ^ ((crc & 1) * CRC32C_POLYNOMIAL);
+        }
+    }
+    crc.to_le_bytes()
 }
 
 /// Returns whether the first sector of a disk has an MBR partition table. A GPT disk has one too.

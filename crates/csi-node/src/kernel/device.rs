@@ -1,7 +1,7 @@
 //! Opens a block device, and reads and writes it.
 
 use std::fs::{self, File};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -103,10 +103,16 @@ impl BlockDevice {
     /// Returns whether the device is in exclusive use: by a filesystem in any mount namespace, by
     /// another device, or by a command such as `mkfs`.
     pub(crate) fn is_busy(&self) -> Result<bool, Status> {
+        Ok(self.claim()?.is_none())
+    }
+
+    /// Takes the device into exclusive use until the result is dropped. Returns `None` if the
+    /// device [is busy](Self::is_busy).
+    pub(crate) fn claim(&self) -> Result<Option<OwnedFd>, Status> {
         let link = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         match open(link, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
-            Err(Errno::BUSY) => Ok(true),
-            opened => opened.map(|_| false).at(&self.path),
+            Err(Errno::BUSY) => Ok(None),
+            opened => opened.map(Some).at(&self.path),
         }
     }
 

@@ -24,11 +24,6 @@ pub(crate) static OPTION_VALUES: OptionalCheck = OptionalCheck::new(
     "the values of mount options before mounting",
     "fsconfig of Linux 5.17, CAP_SYS_ADMIN and the module of the filesystem",
 );
-/// The check that thin-provisioned storage has enough free space to replay an ext4 journal. It lets
-/// the kernel try the replay before `e2fsck` runs, because `e2fsck` would lose the journal's data
-/// if its writes failed.
-pub(crate) static JOURNAL: OptionalCheck =
-    OptionalCheck::new("whether the storage has space to replay a journal", "fsopen of Linux 5.2");
 /// The check that finds out which processes have files open on a busy mount, for the error message
 /// of a failed unmount.
 pub(crate) static OPEN_FILES: OptionalCheck =
