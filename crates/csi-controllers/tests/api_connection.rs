@@ -26,12 +26,13 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::io::{AsyncRead, AsyncWrite, duplex};
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional, duplex};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::{self, Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::fake_api_server::FakeApiServer;
 use crate::{captured_log, hold_clock};
 
 /// The ALPN protocols of a server that supports only HTTP/1.1.
@@ -74,18 +75,7 @@ impl TlsServer {
     /// Starts a server that presents the named test certificate, and offers these ALPN protocols.
     async fn start(certificate_name: &str, protocols: &[&str]) -> Self {
         captured_log::start();
-        let key = PrivateKeyDer::from_pem_file(fixture_path("leaf.key")).unwrap();
-        #[allow(deprecated, reason = "the client has no other provider")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ServerConfig::builder_with_provider(provider);
-        let config = config
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_client_cert_verifier(Arc::new(AcceptAnyClientCertificate));
-        let mut config = config.with_single_cert(vec![certificate(certificate_name)], key).unwrap();
-        config.alpn_protocols =
-            protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
-        let tls = TlsAcceptor::from(Arc::new(config));
+        let tls = tls_acceptor(certificate_name, protocols);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let directory = crate::temp_dir();
@@ -171,6 +161,47 @@ impl TlsServer {
 
     fn last_request(&self) -> RecordedRequest {
         self.requests.lock().last().unwrap().clone()
+    }
+}
+
+/// Returns the TLS settings of a server with the named test certificate and these ALPN protocols.
+fn tls_acceptor(certificate_name: &str, protocols: &[&str]) -> TlsAcceptor {
+    let key = PrivateKeyDer::from_pem_file(fixture_path("leaf.key")).unwrap();
+    #[allow(deprecated, reason = "the client has no other provider")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ServerConfig::builder_with_provider(provider);
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(Arc::new(AcceptAnyClientCertificate));
+    let mut config = config.with_single_cert(vec![certificate(certificate_name)], key).unwrap();
+    config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+    TlsAcceptor::from(Arc::new(config))
+}
+
+/// Serves a fake API server over TCP and TLS, and returns a configuration that logs in as `user`.
+pub(crate) async fn listen_with_tls(dialer: Dialer, user: Value) -> kube::Config {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = tls_config(&listener.local_addr().unwrap().to_string(), user);
+    tokio::spawn(async move {
+        loop {
+            tokio::spawn(forward_tls(listener.accept().await.unwrap().0, Arc::clone(&dialer)));
+        }
+    });
+    config
+}
+
+fn tls_config(address: &str, user: Value) -> kube::Config {
+    let mut config = kube::Config::new(format!("https://{address}").parse().unwrap());
+    config.root_cert = Some(vec![certificate("ca").to_vec()]);
+    config.auth_info = serde_json::from_value(user).unwrap();
+    config
+}
+
+/// Decrypts a connection, and passes it on to a fake API server.
+async fn forward_tls(stream: impl AsyncRead + AsyncWrite + Unpin, dialer: Dialer) {
+    if let Ok(mut stream) = tls_acceptor("server", HTTP1).accept(stream).await {
+        _ = copy_bidirectional(&mut stream, &mut dialer()).await;
     }
 }
 
@@ -573,8 +604,14 @@ async fn the_kubeconfig_exec_plugin_runs_only_once_for_all_api_clients_of_the_co
     let server = TlsServer::start("server", HTTP2).await;
     let mut cluster = crate::shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
-    let user = serde_json::from_value(server.exec_plugin_user(json!({"token": "fresh"}))).unwrap();
-    cluster.options.api_server.as_mut().unwrap().auth_info = user;
+    let user = server.exec_plugin_user(json!({"token": "fresh"}));
+    cluster.options.api_server = Some(tls_config("127.0.0.1", user));
+    let plain_dialer = cluster.api.dialer();
+    cluster.dialer = Arc::new(move || {
+        let (client, server) = duplex(1 << 16);
+        tokio::spawn(forward_tls(server, Arc::clone(&plain_dialer)));
+        client
+    });
     cluster.run_controllers();
     crate::eventually("the PVCs are listed", || {
         cluster.api.request_count("WATCH persistentvolumeclaims") > 0
@@ -582,4 +619,27 @@ async fn the_kubeconfig_exec_plugin_runs_only_once_for_all_api_clients_of_the_co
     .await;
     assert_eq!(cluster.api.last_headers()["authorization"], "Bearer fresh");
     assert_eq!(server.login_count(), 1);
+}
+
+#[tokio::test]
+async fn a_server_without_tls_gets_the_impersonation_but_no_credentials() {
+    captured_log::start();
+    let users = [
+        json!({"token": "secret"}),
+        json!({"tokenFile": "/missing"}),
+        json!({"username": "me", "password": "secret"}),
+        json!({"exec": {"command": "false"}}),
+        json!({"auth-provider": {"name": "oidc", "config": {"id-token": "secret"}}}),
+    ];
+    for mut user in users {
+        let api = FakeApiServer::new();
+        let mut config = FakeApiServer::config();
+        user["as"] = json!("reader");
+        config.auth_info = serde_json::from_value(user).unwrap();
+        let client = test_support::connect(config, api.dialer()).unwrap();
+        kube::Api::<Node>::all(client).list(&Default::default()).await.unwrap();
+        assert_eq!(api.last_headers().get("authorization"), None);
+        assert_eq!(api.last_headers()["impersonate-user"], "reader");
+        assert_eq!(captured_log::count("the credentials are ignored"), 1);
+    }
 }

@@ -245,8 +245,8 @@ async fn a_login_to_the_api_server_that_fails_at_startup_is_retried() {
     let node = TestNode::new();
     let credential_file = node.directory.path().join("answer");
     let exec = json!({"command": "cat", "args": [credential_file], "interactiveMode": "Never"});
-    let mut config = kube::Config::new(node.api.listen().await.parse().unwrap());
-    config.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
+    let config =
+        crate::api_connection::listen_with_tls(node.api.dialer(), json!({"exec": exec})).await;
     let _driver = node.start_driver(DRIVER_NAME, "1.2.3");
     let (monitor, plugin, mut options, settings) = node.start_registrar().await;
     options.api_server = Some(config);

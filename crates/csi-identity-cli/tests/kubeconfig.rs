@@ -1,7 +1,6 @@
 //! Tests how the CLI finds the cluster through kubeconfig files, variables and login plugins.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
@@ -10,6 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli, temp_dir};
+use crate::https;
 
 /// A fake API server or proxy that responds to every request with 403 Forbidden.
 struct ForbiddingServer {
@@ -18,16 +18,21 @@ struct ForbiddingServer {
     request_heads: Receiver<String>,
 }
 
-fn start_forbidding_server() -> ForbiddingServer {
+fn start_forbidding_server(scheme: &'static str) -> ForbiddingServer {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (sender, request_heads) = mpsc::channel();
-    let url = format!("http://{}", listener.local_addr().unwrap());
+    let url = format!("{scheme}://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let _ = sender.send(lines.take_while(|line| !line.is_empty()).collect());
+        let respond = |head| {
+            let _ = sender.send(head);
             let status = r#"{"kind": "Status", "code": 403}"#;
-            let _ = write!(stream, "HTTP/1.1 403 Forbidden\r\nconnection: close\r\n\r\n{status}");
+            format!("HTTP/1.1 403 Forbidden\r\nconnection: close\r\n\r\n{status}")
+        };
+        for stream in listener.incoming().flatten() {
+            match scheme {
+                "https" => https::serve_request(stream, respond),
+                _ => https::serve_plain_request(stream, respond),
+            }
         }
     });
     ForbiddingServer { url, request_heads }
@@ -41,7 +46,7 @@ impl HomeDirectory {
     fn new(server: &str, user: Value) -> Self {
         let home = Self(temp_dir());
         let kubeconfig = json!({
-            "clusters": [{"name": "c", "cluster": {"server": server}}],
+            "clusters": [{"name": "c", "cluster": https::cluster_at(server)}],
             "users": [{"name": "u", "user": user}],
             "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
             "current-context": "c",
@@ -75,7 +80,7 @@ fn login_plugin(script: &str) -> Value {
 
 #[test]
 fn missing_files_listed_in_the_kubeconfig_environment_variable_are_skipped() {
-    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server("https");
     let home = HomeDirectory::new(&server, json!({"token": "mine"}));
     home.run_status(&[("KUBECONFIG", "deleted")])
         .assert_exit(2, &["no file of KUBECONFIG=deleted exists"]);
@@ -86,7 +91,7 @@ fn missing_files_listed_in_the_kubeconfig_environment_variable_are_skipped() {
 
 #[test]
 fn an_api_server_without_tls_is_reachable_from_a_machine_without_ca_certificates() {
-    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server("http");
     let home = HomeDirectory::new(&server, json!({}));
     let output = home.run_status(&[("SSL_CERT_FILE", "/dev/null")]);
     assert!(request_heads.try_recv().is_ok(), "{output:#?}");
@@ -94,8 +99,8 @@ fn an_api_server_without_tls_is_reachable_from_a_machine_without_ca_certificates
 
 #[test]
 fn http_proxy_variables_apply_to_a_remote_api_server_but_not_to_a_loopback_address() {
-    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
-    let ForbiddingServer { url: proxy, request_heads: proxied } = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server("http");
+    let ForbiddingServer { url: proxy, request_heads: proxied } = start_forbidding_server("http");
     let variables = [("HTTP_PROXY", &*proxy), ("HTTPS_PROXY", &proxy), ("NO_PROXY", ",other")];
     HomeDirectory::new(&server, json!({})).run_status(&variables);
     assert!(request_heads.try_recv().is_ok() && proxied.try_recv().is_err());
@@ -107,7 +112,7 @@ fn http_proxy_variables_apply_to_a_remote_api_server_but_not_to_a_loopback_addre
 #[test]
 fn status_command_runs_the_kubeconfig_exec_plugin_once_for_all_requests() {
     let login = login_plugin(r#"echo >> logins; echo '{"status": {"token": "fresh"}}'"#);
-    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server("https");
     let home = HomeDirectory::new(&server, login);
     home.run_status(&[]);
     assert!(request_heads.try_recv().unwrap().contains("Bearer fresh"));
@@ -116,16 +121,18 @@ fn status_command_runs_the_kubeconfig_exec_plugin_once_for_all_requests() {
 
 #[test]
 fn status_command_times_out_if_the_kubeconfig_exec_plugin_hangs() {
-    let output =
-        HomeDirectory::new(&start_forbidding_server().url, login_plugin("exec /bin/sleep 600"))
-            .start("status --timeout 100ms", &[])
-            .wait();
+    let output = HomeDirectory::new(
+        &start_forbidding_server("https").url,
+        login_plugin("exec /bin/sleep 600"),
+    )
+    .start("status --timeout 100ms", &[])
+    .wait();
     output.assert_exit(2, &["login plugin /bin/sh: no response within 100ms; raise --timeout"]);
 }
 
 #[test]
 fn kubeconfig_errors_show_the_cause_without_rust_type_names_and_without_secrets() {
-    let closed_url = format!("http://127.0.0.1:{}", free_port());
+    let closed_url = format!("https://127.0.0.1:{}", free_port());
     let broken = HomeDirectory::new(&closed_url, json!({}));
     broken.write(".kube/config", "users:\n- {name: u, user: {token: [secret]}}");
     for (home, text) in [
@@ -174,7 +181,7 @@ fn a_password_in_the_api_server_url_is_not_printed() {
 
 #[test]
 fn reading_endless_data_from_a_file_or_a_kubeconfig_exec_plugin_fails_at_a_size_limit() {
-    let closed_url = format!("http://127.0.0.1:{}", free_port());
+    let closed_url = format!("https://127.0.0.1:{}", free_port());
     for (user, args) in [
         (json!({}), "status --kubeconfig /dev/zero"),
         (json!({"tokenFile": "/dev/zero"}), "status"),
@@ -192,7 +199,7 @@ fn reading_endless_data_from_a_file_or_a_kubeconfig_exec_plugin_fails_at_a_size_
 
 #[test]
 fn a_kubeconfig_in_utf16_with_a_relative_token_file_path_is_accepted() {
-    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server("https");
     let home = HomeDirectory::new(&server, json!({"tokenFile": "token"}));
     home.write(".kube/token", "mine");
     let file = home.0.path().join(".kube/config");
@@ -207,7 +214,7 @@ fn a_kubeconfig_in_utf16_with_a_relative_token_file_path_is_accepted() {
 
 #[test]
 fn incomplete_entries_of_other_contexts_are_ignored_and_the_last_value_of_a_key_counts() {
-    let ForbiddingServer { url: server, request_heads } = start_forbidding_server();
+    let ForbiddingServer { url: server, request_heads } = start_forbidding_server("https");
     let home = HomeDirectory::new(&server, json!({"token": "shadowed"}));
     let first = "
 current-context: old

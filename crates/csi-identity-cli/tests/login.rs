@@ -1,7 +1,7 @@
 //! Tests logins in a terminal, where a login plugin waits for a person's password.
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::net::TcpListener;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 
 use crate::cli_process::{CliProcess, poll_until_some, temp_dir, wait_for};
+use crate::https;
 
 /// The end of a login plugin's script that accepts only the password `right`. The token has
 /// already expired.
@@ -38,13 +39,13 @@ impl PasswordPrompt {
 
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         server.set_nonblocking(true).unwrap();
-        let url = format!("http://{}", server.local_addr().unwrap());
+        let url = format!("https://{}", server.local_addr().unwrap());
         let script = format!("sleep {delay_seconds}; {PROMPT}");
         let kubeconfig = json!({
             "current-context": "a",
             "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
             "users": [{"name": "a", "user": {"exec": {"command": "sh", "args": ["-c", script]}}}],
-            "clusters": [{"name": "a", "cluster": {"server": url}}],
+            "clusters": [{"name": "a", "cluster": https::cluster_at(&url)}],
         });
         let directory = temp_dir();
         let file = directory.path().join("kubeconfig");
@@ -76,9 +77,7 @@ impl PasswordPrompt {
         let Ok((connection, _)) = self.server.accept() else { return };
         connection.set_nonblocking(false).unwrap();
         connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        if BufReader::new(&connection).lines().map_while(Result::ok).any(|line| line.is_empty()) {
-            _ = (&connection).write_all(b"HTTP/1.0 401 Unauthorized\r\n\r\n");
-        }
+        https::serve_request(connection, |_| "HTTP/1.0 401 Unauthorized\r\n\r\n".to_owned());
     }
 
     /// Changes the echo for the plugin, so that the plugin needs no stty.

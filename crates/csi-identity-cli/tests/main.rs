@@ -12,6 +12,7 @@ mod config;
 mod docs;
 mod doctor;
 mod health;
+mod https;
 mod kubeconfig;
 mod login;
 mod readiness;

@@ -9,7 +9,6 @@ mod tenant_isolation;
 mod unusable_pvcs;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::{fs, thread};
@@ -17,6 +16,7 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 
 use crate::cli_process::{CliOutput, CliProcess, ReservedPort, run_cli, temp_dir};
+use crate::https;
 
 const DRIVER: &str = "disk.acme.io";
 /// The `Date` header of the fake API server. This time differs greatly from the real time, so the
@@ -211,7 +211,7 @@ impl FakeCluster {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let closed_port = ReservedPort::new();
-        let server = |port| json!({"server": format!("http://127.0.0.1:{port}"), "insecure-skip-tls-verify": true});
+        let server = |port| https::cluster_at(&format!("https://127.0.0.1:{port}"));
         let context = |name, cluster, user| json!({"name": name, "context": {"cluster": cluster, "user": user, "namespace": "shop"}});
         let clusters = json!({
             "clusters": [
@@ -236,7 +236,7 @@ impl FakeCluster {
                 if stopped.try_recv().is_ok() {
                     return;
                 }
-                cluster.serve_request(&stream);
+                https::serve_request(stream, |head| cluster.respond(&head));
             }
         });
         let files = format!("{0}/clusters:{0}/users", directory.path().display());
@@ -252,13 +252,11 @@ impl FakeCluster {
 
     /// Responds to one list request as an API server would. A page has two objects plus a tenth of
     /// the list, so that even short lists test pagination.
-    fn serve_request(&self, mut stream: &TcpStream) {
-        let lines = BufReader::new(stream).lines().map_while(Result::ok);
-        let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
+    fn respond(&self, head: &str) -> String {
         let Some((path, query)) =
             head.strip_prefix("GET ").and_then(|target| target.split_once('?'))
         else {
-            return;
+            return String::new();
         };
         let plural = path.rsplit('/').next().unwrap();
         let mut objects = Vec::from_iter(self.objects.get(plural).into_iter().flatten());
@@ -292,9 +290,7 @@ impl FakeCluster {
             if code == 404 { "the server could not find the requested resource" } else { "" };
         let status = json!({"kind": "Status", "code": code, "message": message});
         let body = if code == 200 { body.to_string() } else { status.to_string() };
-        let response =
-            format!("HTTP/1.1 {code} \r\ndate: {DATE_HEADER}\r\nconnection: close\r\n\r\n{body}");
-        let _ = stream.write_all(response.as_bytes());
+        format!("HTTP/1.1 {code} \r\ndate: {DATE_HEADER}\r\nconnection: close\r\n\r\n{body}")
     }
 }
 
@@ -1226,7 +1222,7 @@ fn status_command_exits_with_2_if_it_cannot_connect_or_log_in_to_the_api_server(
     let cluster = FakeCluster::default();
     cluster
         .run_status("--context down")
-        .assert_exit(2, &["http://127.0.0.1:", "Connection refused"]);
+        .assert_exit(2, &["https://127.0.0.1:", "Connection refused"]);
     cluster
         .run_status("--context expired")
         .assert_exit(2, &["log in again", "run a kubectl command"]);

@@ -77,7 +77,7 @@ const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(5);
 /// The client has no rate limit of its own, but slows down if the server requests that. The client
 /// uses the proxy and the impersonation of a kubeconfig, and obeys `HTTPS_PROXY` and `NO_PROXY`. A
 /// login plugin runs at the first request. A response, or one event of a watch, can have up to
-/// 64 MiB.
+/// 64 MiB. Like kubectl, the client sends no credentials to an `http://` server.
 ///
 /// # Errors
 ///
@@ -127,6 +127,9 @@ impl ApiServer {
         config.cluster_url = kubeconfig::remove_url_credentials(&config.cluster_url)?;
         if !matches!(config.cluster_url.scheme_str(), Some("http" | "https")) {
             return Err(ConnectError::invalid_address(&config.cluster_url.to_string()));
+        }
+        if config.cluster_url.scheme_str() == Some("http") {
+            credentials::remove_credentials(&mut config.auth_info);
         }
         if config.headers.iter().all(|(name, _)| name != USER_AGENT) {
             config.headers.push((USER_AGENT, HeaderValue::from_static(DEFAULT_USER_AGENT)));

@@ -243,6 +243,22 @@ impl LoginAttempt {
     }
 }
 
+/// Removes a user's tokens, password and login plugins, for a server without TLS. The impersonation
+/// stays, as in client-go.
+pub(super) fn remove_credentials(user: &mut AuthInfo) {
+    user.username = None;
+    let removed = [
+        user.password.take().is_some(),
+        user.token.take().is_some(),
+        user.token_file.take().is_some(),
+        user.exec.take().is_some(),
+        user.auth_provider.take().is_some(),
+    ];
+    if removed.contains(&true) {
+        tracing::warn!("the credentials are ignored, because the server's URL lacks https://");
+    }
+}
+
 /// Reads a kubeconfig value that is either inline as Base64 (`KEY-data`) or in a file (`KEY`).
 /// `key` is the name of the setting, for error messages. The inline value takes precedence. Returns
 /// `None` if neither is set.
