@@ -132,8 +132,8 @@ impl FakeDriver {
     /// returns it.
     ///
     /// Some calls take only errors with a special message, and otherwise succeed: DeleteVolume and
-    /// DeleteSnapshot take `cannot delete`, ControllerUnpublishVolume takes `cannot detach`, and
-    /// GetCapacity takes `cannot measure`.
+    /// DeleteSnapshot take `cannot delete`, ControllerUnpublishVolume takes `cannot detach`,
+    /// ListSnapshots takes `cannot list`, and GetCapacity takes `cannot measure`.
     pub(crate) fn fail_next_calls(&self, errors: impl IntoIterator<Item = Status>) {
         for error in errors {
             self.ledger.expect(&fault_name(&error));
@@ -428,6 +428,7 @@ impl Controller for FakeDriver {
         &self,
         _: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
+        self.take_error(Some("cannot list"))?;
         let state = self.lock();
         let entries =
             state.snapshots.values().map(|snapshot| Entry { snapshot: Some(snapshot.clone()) });

@@ -387,17 +387,33 @@ async fn a_timeout_has_the_usual_code_in_the_metrics_and_the_usual_words_in_the_
     eventually("the status shows the timeout", || error().contains("timed out after 2s")).await;
 }
 
-/// An earlier release made such an import ready without the label of a member.
-#[tokio::test(start_paused = true)]
-async fn a_ready_import_with_a_group_annotation_stays_if_the_driver_reports_its_group() {
-    let cluster = start_snapshotter(|content| {
+/// Returns a cluster with an import that an earlier release has made ready without the label of a
+/// member.
+async fn start_with_annotated_import() -> TestCluster {
+    start_snapshotter(|content| {
         content["spec"]["source"] = json!({"snapshotHandle": "id of old"});
         content["status"] = json!({"snapshotHandle": "id of old", "readyToUse": true});
         content["metadata"]["finalizers"] = json!([FINALIZER]);
         content["metadata"]["annotations"] =
             json!({"groupsnapshot.storage.k8s.io/volumeGroupSnapshotHandle": "group"});
     })
-    .await;
+    .await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ready_import_with_a_group_annotation_is_deleted_if_the_driver_returns_not_found() {
+    let cluster = start_with_annotated_import().await;
+    cluster.driver.fail_next_calls([Status::not_found("cannot list")]);
+    delete_snapshot(&cluster);
+    cluster.run_controllers();
+    eventually("the VolumeSnapshotContent is deleted", || content(&cluster).is_null()).await;
+    assert_eq!(cluster.event_messages("SnapshotDeleteError"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ready_import_with_a_group_annotation_stays_if_the_driver_reports_its_group() {
+    let cluster = start_with_annotated_import().await;
+    cluster.driver.fail_next_calls([Status::internal("cannot list")]);
     cluster.driver.add_snapshot("old");
     cluster.driver.add_snapshot_to_group("old");
     delete_snapshot(&cluster);

@@ -321,12 +321,16 @@ impl SnapshotReconciler {
         self.check_driver()?;
         // An import with this annotation lacks the label of a member if an earlier release has made
         // it ready, so the driver has to say whether the snapshot belongs to a group.
-        if content.annotations().contains_key(GROUP_MEMBER_ANNOTATION)
-            && let Some(response) = self.find_existing(content, handle.clone()).await?
-            && !response.snapshot.group_snapshot_id.is_empty()
-        {
-            self.report_kept_member(content);
-            return Ok(());
+        if content.annotations().contains_key(GROUP_MEMBER_ANNOTATION) {
+            let response = match self.find_existing(content, handle.clone()).await {
+                // Some drivers return this code instead of an empty list.
+                Err(ReconcileError::Driver(Code::NotFound, _)) => None,
+                result => result?,
+            };
+            if response.is_some_and(|response| !response.snapshot.group_snapshot_id.is_empty()) {
+                self.report_kept_member(content);
+                return Ok(());
+            }
         }
         // A missing Secret is an error. Without the Secret, a driver could search another account,
         // find nothing to delete, and return success.
