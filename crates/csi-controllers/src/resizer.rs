@@ -2,17 +2,28 @@
 
 mod bound_pvcs;
 mod expansion;
+mod joint_start;
 mod modification;
 
 use std::time::Duration;
 
+use self::joint_start::JointStarts;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::shared_watches::SharedWatches;
 
 /// Starts the reconcilers that expand and modify volumes. They run as long as `watches` runs.
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    expansion::start(&with_call_timeout(context, context.config.resize_timeout), watches);
-    modification::start(&with_call_timeout(context, context.config.modify_timeout), watches);
+    let starts = JointStarts::default();
+    expansion::start(
+        &with_call_timeout(context, context.config.resize_timeout),
+        watches,
+        starts.clone(),
+    );
+    modification::start(
+        &with_call_timeout(context, context.config.modify_timeout),
+        watches,
+        starts,
+    );
 }
 
 /// Returns a copy of `context` in which calls to the driver use `timeout`. If `timeout` is None,

@@ -1,8 +1,11 @@
 //! Tests how the resizer expands or modifies a volume after its PVC is changed.
 
+use std::time::Duration;
+
 use csi_controllers::Controller;
 use csi_identity::ControllerCapability;
 use serde_json::{Value, json};
+use tokio::time::sleep;
 use tonic::Status;
 
 use crate::{TestCluster, crash_at_each_request, eventually, fake_driver};
@@ -513,4 +516,48 @@ async fn without_expansion_recovery_each_error_is_retried_soon_and_appears_only_
     cluster.wait_for_event("VolumeResizeSuccessful", "2Gi").await;
     assert_eq!(condition_history(&cluster), ["", "Resizing", ""]);
     assert!(!cluster.pvc("data").to_string().contains("node-expansion-not-required"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_calls_for_a_new_size_and_class_arrive_together_under_a_rate_limit() {
+    let capabilities = [ControllerCapability::ExpandVolume, ControllerCapability::ModifyVolume];
+    let mut cluster = start_resizer_with_capabilities(&capabilities, "1Gi").await;
+    cluster
+        .set_flags("--kube-api-qps=20 --kube-api-burst=1 --workers=100 --retry-interval-start=1m");
+    cluster.settings.timeout = Some(Duration::from_secs(60));
+    let class = json!({"metadata": {"name": "gold"}, "driverName": fake_driver::DRIVER_NAME});
+    cluster.api.put("volumeattributesclasses", class);
+    let names: Vec<_> = (0..24).map(|number| format!("data-{number}")).collect();
+    for name in &names {
+        put_bound_pvc_and_pv(&cluster, name, "1Gi");
+    }
+    cluster.driver.block_calls();
+    let agent = cluster.run_with_agent().await;
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+    let resources = json!({"requests": {"storage": "2Gi"}});
+    let patch = json!({"spec": {"volumeAttributesClassName": "gold", "resources": resources}});
+    for name in &names {
+        cluster.api.patch("persistentvolumeclaims", name, &patch);
+    }
+    // The driver blocks the first call for a volume, and returns ABORTED for the second.
+    let count_calls = async || -> [usize; 2] {
+        let metrics = agent.get("/metrics").await;
+        let aborted =
+            metrics.lines().filter(|line| line.contains("_count{") && line.contains("Aborted"));
+        let counts = aborted.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap());
+        let methods = ["ControllerExpandVolume", "ControllerModifyVolume"];
+        [methods.iter().map(|method| cluster.driver.call_count(method)).sum(), counts.sum()]
+    };
+    for _ in 0..100 {
+        sleep(Duration::from_millis(200)).await;
+        let [first_calls, second_calls] = count_calls().await;
+        assert!(first_calls.abs_diff(second_calls) <= 1, "{first_calls} and {second_calls}");
+    }
+    assert_eq!(count_calls().await, [24, 24]);
+    // A conflict would have made a modification read its class again.
+    assert_eq!(cluster.api.request_count("GET volumeattributesclasses"), 24);
+    for name in &names {
+        let conditions = cluster.pvc(name)["status"]["conditions"].to_string();
+        assert!(conditions.contains("Resizing") && conditions.contains("ModifyingVolume"));
+    }
 }

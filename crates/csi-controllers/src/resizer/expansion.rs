@@ -40,6 +40,7 @@ use self::pvc_status::{
     outdated_status_patch, pv_capacity, remaining_work,
 };
 use super::bound_pvcs::{patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
+use super::joint_start::{CallPreparation, JointStarts};
 use crate::api::client::PriorityMutex;
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
@@ -56,10 +57,11 @@ use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::{csi_conversion, secrets};
 
 /// Starts the reconciler that expands volumes. The watches of PVCs and PVs fill its work queue.
-pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches, starts: JointStarts) {
     let annotated_pvs = AnnotatedPvs::default();
     let reconciler = ExpansionReconciler {
         context: context.clone(),
+        starts,
         annotated_pvs: annotated_pvs.clone(),
         reservation_lock: PriorityMutex::default(),
         forbidden_warning: Once::new(),
@@ -78,6 +80,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 /// The reconciler that expands the volume of each PVC that requests a larger size.
 struct ExpansionReconciler {
     context: ControllerContext,
+    starts: JointStarts,
     annotated_pvs: AnnotatedPvs,
     /// The lock that is held while the resizer checks the free space for an expansion and writes
     /// the new size into the PV, so that two expansions cannot both count on the same free space.
@@ -103,6 +106,7 @@ impl Reconciler for ExpansionReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, driver_watch, config, .. } = &self.context;
+        let preparation = self.starts.prepare(id);
         let pvc = &id.read_object(client).await?;
         if remaining_work(pvc, config.features.expansion_recovery).is_none()
             && self.annotated_pvs.get(pv_name(pvc)).is_none()
@@ -142,12 +146,12 @@ impl Reconciler for ExpansionReconciler {
         let delay = is_refused_by_node(pvc, size).then(|| config.max_backoff);
         let target = ExpansionTarget { pvc, pv, size };
         if !has_controller_expansion {
-            return self.reserve_space_for_kubelet(id, target, delay, attempts).await;
+            return self.reserve_space_for_kubelet(id, target, delay, preparation, attempts).await;
         }
         attempts.begin_step("expand", &(&id.uid, &size.0, delay))?;
         attempts.require_step_age(delay.unwrap_or_default())?;
         driver_watch.check_ready()?;
-        self.expand_in_driver(target, attempts).await
+        self.expand_in_driver(target, preparation, attempts).await
     }
 
     async fn report_failure(&self, id: &ObjectId, _: &'static str, error: &ReconcileError) {
@@ -167,6 +171,7 @@ impl ExpansionReconciler {
         id: &ObjectId,
         target: ExpansionTarget<'_>,
         delay: Option<Duration>,
+        preparation: CallPreparation,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { driver_watch, config, .. } = &self.context;
@@ -183,7 +188,7 @@ impl ExpansionReconciler {
             attempts.delay_next_attempt(config.max_backoff);
             return Err(reason.into());
         }
-        let updated_pvc = self.record_start(target).await?;
+        let updated_pvc = self.record_start(target, &preparation).await?;
         let needs_node_expansion = true;
         self.record_new_size(ExpansionTarget { pvc: &updated_pvc, ..target }, needs_node_expansion)
             .await
@@ -193,6 +198,7 @@ impl ExpansionReconciler {
     async fn expand_in_driver(
         &self,
         target: ExpansionTarget<'_>,
+        preparation: CallPreparation,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver, driver_client, config, .. } = &self.context;
@@ -212,7 +218,9 @@ impl ExpansionReconciler {
                 .await?,
         };
         let has_secret = !request.secrets.is_empty();
-        let updated_pvc = self.record_start(target).await?;
+        let updated_pvc = self.record_start(target, &preparation).await?;
+        preparation.wait_for_other_call().await;
+        self.context.driver_watch.check_ready()?;
         let target = ExpansionTarget { pvc: &updated_pvc, ..target };
         let result =
             driver_client.call(driver_client.controller().controller_expand_volume(request)).await;
@@ -324,10 +332,11 @@ impl ExpansionReconciler {
     async fn record_start(
         &self,
         target: ExpansionTarget<'_>,
+        preparation: &CallPreparation,
     ) -> Result<PersistentVolumeClaim, ReconcileError> {
         let ControllerContext { client, events, .. } = &self.context;
-        let patch = self.progress_patch(target.pvc, target.size, ExpansionProgress::Begun);
-        let updated_pvc = patch_pvc_status(client, target.pvc, patch).await?;
+        let patch = |pvc: &_| self.progress_patch(pvc, target.size, ExpansionProgress::Begun);
+        let updated_pvc = preparation.record_start(client, target.pvc, patch).await?;
         let message = format!("Expanding volume {}", target.pv.name_any());
         events.emit_normal(updated_pvc.object_ref(&()), "Resizing", &message);
         Ok(updated_pvc)

@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 
 use self::pvc_status::{ModificationProgress, ModificationStep, modification_patch, next_step};
 use super::bound_pvcs::{patch_pv, patch_pvc_status, read_managed_pv, save_call_result};
+use super::joint_start::{CallPreparation, JointStarts};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::{ObjectId, ObjectKey};
 use crate::api::well_known_names::MODIFY_SECRET_ANNOTATIONS;
@@ -30,8 +31,8 @@ use crate::volumes::{attributes_class, csi_conversion, secrets};
 
 /// Starts the reconciler that applies VolumeAttributesClasses to volumes. A watch of PVCs fills its
 /// work queue.
-pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
-    let reconciler = ModificationReconciler { context: context.clone() };
+pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches, starts: JointStarts) {
+    let reconciler = ModificationReconciler { context: context.clone(), starts };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
     ManagedPvcs::watch(context, watches, &queue, |pvc| {
         (next_step(pvc) != ModificationStep::Nothing).then_some(PvcWork::Always)
@@ -41,6 +42,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
 /// The reconciler that applies each PVC's VolumeAttributesClass to its volume.
 struct ModificationReconciler {
     context: ControllerContext,
+    starts: JointStarts,
 }
 
 impl Reconciler for ModificationReconciler {
@@ -52,6 +54,7 @@ impl Reconciler for ModificationReconciler {
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, events, config, driver_watch, .. } = &self.context;
+        let preparation = self.starts.prepare(id);
         let pvc = id.read_object(client).await?;
         let step = next_step(&pvc);
         if step == ModificationStep::Nothing {
@@ -67,7 +70,7 @@ impl Reconciler for ModificationReconciler {
             }
             attempts.begin_step("modify", &(&id.uid, class_name))?;
             driver_watch.check_ready()?;
-            return self.modify_volume(&pvc, &pv, class_name, attempts).await;
+            return self.modify_volume(&pvc, &pv, class_name, preparation, attempts).await;
         }
         let patch = modification_patch(&pvc, "", ModificationProgress::Cancelled);
         patch_pvc_status(client, &pvc, patch).await?;
@@ -90,6 +93,7 @@ impl ModificationReconciler {
         pvc: &PersistentVolumeClaim,
         pv: &PersistentVolume,
         class_name: &str,
+        preparation: CallPreparation,
         attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         let ControllerContext { client, driver_client, events, config, .. } = &self.context;
@@ -98,10 +102,13 @@ impl ModificationReconciler {
         let request = self.build_modify_request(pvc, pv, class_name).await?;
         let has_secret = !request.secrets.is_empty();
 
-        let begun_patch = modification_patch(pvc, class_name, ModificationProgress::Begun);
-        let pvc = &patch_pvc_status(client, pvc, begun_patch).await?;
+        let begun_patch =
+            |pvc: &_| modification_patch(pvc, class_name, ModificationProgress::Begun);
+        let pvc = &preparation.record_start(client, pvc, begun_patch).await?;
         let message = format!("Changing volume {pv_name} to VolumeAttributesClass {class_name}");
         events.emit_normal(pvc_ref.clone(), "VolumeModify", &message);
+        preparation.wait_for_other_call().await;
+        self.context.driver_watch.check_ready()?;
         let result =
             driver_client.call(driver_client.controller().controller_modify_volume(request)).await;
         if let Err(error @ ReconcileError::Driver(code, error_message)) = &result
