@@ -1,15 +1,24 @@
 //! Tests the checks before and after DeleteVolume, and the provisioner's finalizer and labels on PVs.
 
+use std::time::Duration;
+
 use csi_controllers::Controller::Provisioner;
 use csi_controllers::test_support;
 use serde_json::{Value, json};
+use tokio::time::sleep;
 use tonic::Status;
 
 use crate::expansion::put_bound_pvc_and_pv;
+use crate::fake_api_server::InjectedFault;
+use crate::fake_driver::DRIVER_NAME;
 use crate::shared_volumes::start_shared_cluster;
 use crate::{TestCluster, eventually};
 
 const PVS: &str = "persistentvolumes";
+const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// The flags about deletion that `switch` writes for csi-provisioner v3.4.
+const V3_4_FLAGS: &str = "--delete-static-volumes=false --feature-gates=HonorPVReclaimPolicy=false";
 
 fn set_policy(cluster: &TestCluster, pv: &str, policy: &str) {
     cluster.api.patch(PVS, pv, &json!({"spec": {"persistentVolumeReclaimPolicy": policy}}));
@@ -39,7 +48,7 @@ async fn a_pv_has_the_finalizer_exactly_while_its_policy_is_delete() {
     cluster.create_pvc("data", &[]);
     cluster.run_controllers();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
-    let finalizers = json!(["external-provisioner.volume.kubernetes.io/finalizer"]);
+    let finalizers = json!([FINALIZER]);
     let created = cluster.api.history(PVS)[0]["metadata"].take();
     assert_eq!(created["finalizers"], finalizers);
     for (policy, expected) in [("Retain", json!([])), ("Delete", finalizers)] {
@@ -152,4 +161,114 @@ async fn a_burst_of_deletions_shares_its_list_of_attachments() {
     }
     eventually("all PVs are deleted", || cluster.api.list(PVS).is_empty()).await;
     assert!(cluster.api.request_count("GET volumeattachments") < 10);
+}
+
+/// Deletes the PVC of a PV that has the properties in `situation`, and returns whether the
+/// provisioner calls DeleteVolume.
+async fn deletes_volume(flags: &str, situation: &str, policy: &str, is_running: bool) -> bool {
+    let mut cluster = start_shared_cluster(Provisioner).await;
+    cluster.set_flags(flags);
+    put_bound_pvc_and_pv(&cluster, "data", "1Gi");
+    set_policy(&cluster, "data", policy);
+    let mut finalizers = vec!["kubernetes.io/pv-protection"];
+    finalizers.extend(situation.contains("finalizer").then_some(FINALIZER));
+    let provisioner = situation.contains("provisioned").then_some(DRIVER_NAME);
+    let metadata = json!({"finalizers": finalizers, "annotations": {PROVISIONED_BY: provisioner}});
+    cluster.api.patch(PVS, "data", &json!({"metadata": metadata}));
+    if is_running {
+        cluster.run_controllers();
+        cluster.let_controllers_react_to(PVS).await;
+    }
+    if situation.contains("PV first") {
+        cluster.api.delete(PVS, "data");
+    }
+    cluster.delete_pvc("data");
+    cluster.api.patch(PVS, "data", &json!({"status": {"phase": "Released"}}));
+    if !is_running {
+        cluster.run_controllers();
+    }
+    cluster.let_controllers_react_to(PVS).await;
+    if situation.contains("PV first") {
+        assert_eq!(pv_metadata(&cluster)["finalizers"], json!([finalizers[0]]), "{situation}");
+    }
+    cluster.driver.call_count("DeleteVolume") > 0
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_provisioner_deletes_the_same_volumes_as_the_upstream_version_that_it_replaces() {
+    // Whether csi-provisioner v3.4.0 and v6.4 delete the volume of a PV with the policy Delete: if
+    // they start after the PVC's deletion, and if they already run.
+    for (situation, v3_4, v6_4) in [
+        ("provisioned", [true, true], [true, true]),
+        ("provisioned, finalizer", [true, true], [true, true]),
+        ("provisioned, PV first", [false, false], [false, true]),
+        ("provisioned, finalizer, PV first", [false, false], [true, true]),
+        ("handwritten", [false, false], [true, true]),
+        ("handwritten, finalizer", [false, false], [true, true]),
+        ("handwritten, PV first", [false, false], [false, true]),
+        ("handwritten, finalizer, PV first", [false, false], [true, true]),
+    ] {
+        for (flags, results) in [(V3_4_FLAGS, v3_4), ("--feature-gates=Topology=true", v6_4)] {
+            for (is_running, expected) in [false, true].into_iter().zip(results) {
+                let deletes = |policy| deletes_volume(flags, situation, policy, is_running);
+                let found = [deletes("Delete").await, deletes("Retain").await];
+                assert_eq!(found, [expected, false], "{situation}, {flags}, {is_running}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_static_volume_is_kept_even_with_the_feature_gate_for_the_finalizer() {
+    let situation = "handwritten, finalizer, PV first";
+    assert!(!deletes_volume("--delete-static-volumes=false", situation, "Delete", false).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kept_static_volume_has_an_event_until_the_step_in_that_event_deletes_it() {
+    let mut cluster = start_shared_cluster(Provisioner).await;
+    cluster.set_flags(V3_4_FLAGS);
+    put_released_pv(&cluster, "data");
+    cluster.run_controllers();
+    cluster.wait_for_event("VolumeKept", &format!("pv data {PROVISIONED_BY}={DRIVER_NAME}")).await;
+    sleep(Duration::from_secs(30 * 60)).await;
+    let [event] = cluster.api.list("events").try_into().unwrap();
+    assert_eq!((&event["type"], &event["count"]), (&json!("Normal"), &json!(2)));
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
+    let annotations = json!({PROVISIONED_BY: DRIVER_NAME});
+    cluster.api.patch(PVS, "data", &json!({"metadata": {"annotations": annotations}}));
+    eventually("the PV is deleted", || cluster.api.list(PVS).is_empty()).await;
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_gate_a_terminating_pv_keeps_its_volume_even_if_its_finalizer_must_stay() {
+    let mut cluster = start_shared_cluster(Provisioner).await;
+    cluster.set_flags("--feature-gates=HonorPVReclaimPolicy=false");
+    put_released_pv(&cluster, "data");
+    cluster.api.patch(PVS, "data", &json!({"metadata": {"finalizers": [FINALIZER]}}));
+    cluster.api.delete(PVS, "data");
+    cluster.api.forbid("PATCH persistentvolumes");
+    cluster.run_controllers();
+    eventually("a warning", || !cluster.event_messages("VolumeFailedUpdate").is_empty()).await;
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kept_static_volume_does_not_count_as_waiting_after_an_api_error() {
+    let mut cluster = start_shared_cluster(Provisioner).await;
+    cluster.set_flags(V3_4_FLAGS);
+    put_released_pv(&cluster, "data");
+    let request = "GET persistentvolumes";
+    cluster.api.inject_fault(InjectedFault {
+        request,
+        status: 500,
+        times: usize::MAX,
+        applies_request: false,
+    });
+    let agent = cluster.run_with_agent().await;
+    agent.wait_for("/metrics", "csi_controller_waiting{").await;
+    cluster.api.clear_faults();
+    cluster.wait_for_event("VolumeKept", "The volume stays").await;
+    assert!(!agent.get("/metrics").await.contains("csi_controller_waiting{"));
 }

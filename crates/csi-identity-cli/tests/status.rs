@@ -1001,7 +1001,16 @@ fn status_command_lists_a_pv_in_phase_released_as_waiting_for_deletion() {
         cluster.last_mut(plural)["metadata"]["deletionTimestamp"] = json!(EARLIER);
         cluster.last_mut(plural)["metadata"]["finalizers"] = json!([finalizer]);
     }
-    let cases: [StatusCase; 9] = [
+    let cases: [StatusCase; 10] = [
+        (
+            |cluster| {
+                cluster.last_mut(PVS)["status"]["lastPhaseTransitionTime"] = json!(EARLIER);
+                cluster.add_event("pv-data", ["Warning", "VolumeFailedDelete", "busy"], EARLIER);
+                cluster.add_event("pv-data", ["Normal", "VolumeKept", "The volume stays"], NOW);
+            },
+            0,
+            "The volume stays",
+        ),
         (|_| {}, 0, "volume pv-data waits for deletion"),
         (|cluster| mark_deleted(cluster, PVS, "backup.io/keep"), 0, NOTHING_WAITS),
         (

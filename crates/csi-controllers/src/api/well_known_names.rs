@@ -84,6 +84,9 @@ pub(crate) const MANAGED_BY_LABEL: &str = "snapshot.storage.kubernetes.io/manage
 pub(crate) const ALLOW_MODE_CHANGE_ANNOTATION: &str =
     "snapshot.storage.kubernetes.io/allow-volume-mode-change";
 
+/// The reason of the event that says that a released PV keeps its volume on purpose.
+pub(crate) const VOLUME_KEPT_REASON: &str = "VolumeKept";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -81,6 +81,7 @@ pub(crate) struct ResolvedConfig {
     pub(crate) strict_topology: bool,
     pub(crate) immediate_topology: bool,
     pub(crate) prevent_volume_mode_conversion: bool,
+    pub(crate) delete_static_volumes: bool,
     pub(crate) cloning_protection_threads: NonZeroUsize,
     pub(crate) snapshot_orphan_sweep_interval: Option<Duration>,
     pub(crate) node_deployment_immediate_binding: bool,
@@ -253,6 +254,7 @@ impl ResolvedConfig {
             strict_topology: cluster.strict_topology,
             immediate_topology: settings.immediate_topology.unwrap_or(true),
             prevent_volume_mode_conversion: settings.prevent_volume_mode_conversion,
+            delete_static_volumes: settings.delete_static_volumes,
             cloning_protection_threads: settings.cloning_protection_threads,
             snapshot_orphan_sweep_interval: settings.snapshot_orphan_sweep_interval,
             node_deployment_immediate_binding: settings.node_deployment_immediate_binding,
@@ -298,11 +300,7 @@ impl ResolvedConfig {
     /// Returns the timeout of a controller's driver calls. The defaults are the same as in the
     /// upstream sidecars.
     pub(crate) fn call_timeout(&self, controller: Controller) -> Duration {
-        let default = Duration::from_secs(match controller {
-            Controller::Provisioner | Controller::Resizer => 10,
-            Controller::Attacher => 15,
-            Controller::Snapshotter => 60,
-        });
+        let default = default_call_timeout(controller);
         let own_timeout = self.limits_of(controller).and_then(|limits| limits.timeout);
         own_timeout.or(self.timeout).filter(|timeout| !timeout.is_zero()).unwrap_or(default)
     }
@@ -311,7 +309,9 @@ impl ResolvedConfig {
     /// as `--provision-timeout` do not apply, because users can set them to hours, and all
     /// controllers wait for these calls.
     pub(crate) fn startup_timeout(&self) -> Duration {
-        self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(AgentOptions::default().timeout)
+        let shortest_default = self.controllers.iter().copied().map(default_call_timeout).min();
+        let timeout = self.timeout.filter(|timeout| !timeout.is_zero());
+        timeout.or(shortest_default).unwrap_or(AgentOptions::default().timeout)
     }
 
     /// Returns how many objects of one kind a controller reconciles at the same time.
@@ -383,6 +383,14 @@ pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
+fn default_call_timeout(controller: Controller) -> Duration {
+    Duration::from_secs(match controller {
+        Controller::Provisioner | Controller::Resizer => 10,
+        Controller::Attacher => 15,
+        Controller::Snapshotter => 60,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -427,6 +435,19 @@ mod tests {
                 (config.call_timeout(controller).as_secs(), config.worker_count(controller))
             };
             assert_eq!([Provisioner, Attacher, Resizer, Snapshotter].map(limits), expected);
+        }
+    }
+
+    #[test]
+    fn the_first_calls_get_the_shortest_default_timeout_of_the_running_controllers() {
+        for (flags, seconds) in [
+            ("", 10),
+            ("--controllers=attacher --attach-timeout=1h", 15),
+            ("--controllers=provisioner,snapshotter", 10),
+            ("--controllers=snapshotter", 60),
+            ("--controllers=snapshotter --timeout=2s", 2),
+        ] {
+            assert_eq!(config_from_flags(flags).startup_timeout().as_secs(), seconds, "{flags}");
         }
     }
 

@@ -170,6 +170,9 @@ settings! {
         /// Restore a snapshot in another volume mode only if its VolumeSnapshotContent allows that
         #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
         prevent_volume_mode_conversion: bool,
+        /// Delete the volume of a released PV with the policy Delete even if no provisioner has created that PV
+        #[arg(long, value_name = "BOOL", default_value = "true", action = clap::ArgAction::Set)]
+        delete_static_volumes: bool,
         /// Remove the cloning protection finalizer from this many PVCs at once
         #[arg(long, value_name = "COUNT", default_value = "1")]
         cloning_protection_threads: NonZeroUsize,

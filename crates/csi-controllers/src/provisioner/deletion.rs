@@ -7,6 +7,8 @@
 //! A deletion cannot be undone, so DeleteVolume is called only if all of these conditions hold:
 //!
 //! - The PV was just read from the API server, and this process manages it.
+//! - The driver has provisioned the PV, or `--delete-static-volumes` is on.
+//! - The PV is not terminating, or it has the finalizer and `HonorPVReclaimPolicy` is on.
 //! - The PV has no VolumeAttachment, if the driver attaches volumes.
 //! - No other PV needs the same volume, or has it attached.
 
@@ -32,8 +34,10 @@ use crate::api::metadata::merge_finalizer;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
 use crate::api::well_known_names::{
-    DELETION_SECRET_ANNOTATIONS, PROVISIONER_FINALIZER, STORAGE_CLASS_ANNOTATION,
+    DELETION_SECRET_ANNOTATIONS, PROVISIONED_BY_ANNOTATION, PROVISIONER_FINALIZER,
+    STORAGE_CLASS_ANNOTATION, VOLUME_KEPT_REASON,
 };
+use crate::config::resolved::ResolvedConfig;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
@@ -54,6 +58,9 @@ const LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the provisioner checks whether a released PV still has a VolumeAttachment. Usually the
 /// deletion of the VolumeAttachment triggers the check earlier.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the event about a kept volume is repeated. Events expire after an hour, and `status`
+/// needs this event to tell a kept volume from a stuck deletion.
+const KEPT_EVENT_INTERVAL: Duration = Duration::from_secs(20 * 60);
 
 /// The PV annotation that shows that a node has already labelled this PV as its own. The value is
 /// the PV's UID, so that an annotation copied from another PV can be recognized.
@@ -81,10 +88,10 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
         queue.wake_pvs_on_detach(watches);
     }
     let driver = Arc::clone(&context.driver);
-    let uses_finalizer = context.config.features.pv_finalizer;
+    let config = Arc::clone(&context.config);
     watches.pv_listeners.push(Box::new(move |event| match event {
         Event::Apply(pv) | Event::InitApply(pv) => {
-            let needs_work = next_step(pv, &driver, uses_finalizer) != DeletionStep::Nothing;
+            let needs_work = next_step(pv, &driver, &config) != DeletionStep::Nothing;
             queue.on_watch_event(pv, needs_work);
         }
         Event::Delete(pv) => queue.add_or_cancel(ObjectId::from_object(pv), false),
@@ -108,11 +115,12 @@ enum DeletionStep {
     /// Add the provisioner's finalizer to the PV, so that the PV cannot disappear before its volume
     /// is deleted.
     AddFinalizer,
-    /// Remove the provisioner's finalizer from the PV, because the PV's reclaim policy says to keep
-    /// the volume.
+    /// Remove the provisioner's finalizer from the PV, because the volume has to stay.
     RemoveFinalizer,
     /// Delete the volume in the driver, and then delete the PV.
     DeleteVolume,
+    /// Explain in an event that the volume stays, because no provisioner has created the PV.
+    ReportKeptVolume,
     /// Label the PV with the names of the driver and of this node, so that the node can list its
     /// own PVs with a label selector.
     AddOwnershipLabels,
@@ -120,7 +128,7 @@ enum DeletionStep {
 
 /// Decides whether to delete a PV's volume, to update the PV's finalizer or labels, or to do
 /// nothing. A PV that belongs to another provisioner or node is never changed.
-fn next_step(pv: &PersistentVolume, driver: &DriverInfo, uses_finalizer: bool) -> DeletionStep {
+fn next_step(pv: &PersistentVolume, driver: &DriverInfo, config: &ResolvedConfig) -> DeletionStep {
     let Some(spec) = &pv.spec else { return DeletionStep::Nothing };
     let Some(status) = &pv.status else { return DeletionStep::Nothing };
     if !driver.may_delete_pv(pv) {
@@ -128,9 +136,19 @@ fn next_step(pv: &PersistentVolume, driver: &DriverInfo, uses_finalizer: bool) -
     }
     let has_finalizer = pv.finalizers().iter().any(|name| name == PROVISIONER_FINALIZER);
     let is_being_deleted = pv.metadata.deletion_timestamp.is_some();
+    let is_kept = !config.delete_static_volumes && !driver.has_provisioned_pv(pv);
+    let uses_finalizer = config.features.pv_finalizer && !is_kept;
+    // The finalizer can come from a backup, or from a provisioner with other flags.
+    if is_being_deleted && has_finalizer && !uses_finalizer {
+        return DeletionStep::RemoveFinalizer;
+    }
     match (spec.persistent_volume_reclaim_policy.as_deref(), status.phase.as_deref()) {
         (Some("Delete"), Some("Released")) if has_finalizer || !is_being_deleted => {
-            DeletionStep::DeleteVolume
+            if is_kept {
+                DeletionStep::ReportKeptVolume
+            } else {
+                DeletionStep::DeleteVolume
+            }
         }
         (Some("Delete"), Some("Bound"))
             if uses_finalizer && !has_finalizer && !is_being_deleted =>
@@ -176,7 +194,7 @@ impl Reconciler for DeletionReconciler {
         }
         // The PV is read again, because the watch may be late and a deletion cannot be undone.
         let pv = pv_api.get(pv_name).await?;
-        let step = next_step(&pv, driver, config.features.pv_finalizer);
+        let step = next_step(&pv, driver, config);
         if step == DeletionStep::DeleteVolume && self.is_attached(&pv).await? {
             attempts.begin_step("wait", &id.uid)?;
             let message = "Waiting until the volume is detached";
@@ -199,6 +217,19 @@ impl Reconciler for DeletionReconciler {
                 }});
                 pv_api.patch(pv_name, &Patch::Merge(patch)).await?;
                 Ok(())
+            }
+            DeletionStep::ReportKeptVolume => {
+                // No later attempt succeeds, so an API error would otherwise keep its alert firing.
+                self.context.metrics.set_waiting(Self::QUEUE_NAME, &id.key, false);
+                attempts.begin_step("keep", &id.uid)?;
+                let message = format!(
+                    "The volume stays, because this driver has not provisioned the PV, and the \
+                     provisioner has --delete-static-volumes=false. To delete the volume and its \
+                     data, run: kubectl annotate --overwrite pv {pv_name} {PROVISIONED_BY_ANNOTATION}={}",
+                    driver.name
+                );
+                events.emit_normal(pv.object_ref(&()), VOLUME_KEPT_REASON, &message);
+                Err(attempts.requeue_after(KEPT_EVENT_INTERVAL))
             }
             DeletionStep::DeleteVolume => {
                 attempts.begin_step("delete", &id.uid)?;
@@ -376,7 +407,6 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
-    use crate::api::well_known_names::PROVISIONED_BY_ANNOTATION;
 
     /// Builds an example PV with the given phase and reclaim policy, lets `change` edit its JSON,
     /// and returns the action that the provisioner chooses for that PV.
@@ -398,7 +428,7 @@ mod tests {
             "status": {"phase": phase},
         });
         change(&mut pv);
-        next_step(&from_value(pv).unwrap(), &driver, true)
+        next_step(&from_value(pv).unwrap(), &driver, &ResolvedConfig::default())
     }
 
     /// Removes the provisioner's finalizer from the JSON of a PV.

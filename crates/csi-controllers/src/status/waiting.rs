@@ -15,6 +15,7 @@ use serde::Serialize;
 use super::common_fields::{NORMAL_WAIT_SECONDS, seconds_between};
 use super::events::AggregatedEvent;
 use crate::api::event_cause::FailureCause;
+use crate::api::well_known_names::VOLUME_KEPT_REASON;
 
 /// The gRPC codes that even a healthy driver sometimes returns, as text to search for in error
 /// messages. Each code is listed as the upstream sidecars write it, and as our controllers write
@@ -309,6 +310,11 @@ impl ObservedWait {
         if self.stuck_after == StuckAfter::Immediately {
             return self;
         }
+        if let Some(latest) = operation_events.iter().max_by_key(|event| event.last_time)
+            && latest.reason == VOLUME_KEPT_REASON
+        {
+            return self.with_reason(StuckAfter::Never, &latest.message);
+        }
         let Some(event) = operation_events.iter().max_by_key(|event| event.relevance()) else {
             return self;
         };
@@ -343,7 +349,7 @@ pub(super) fn event_reasons(operation: Operation) -> &'static [&'static str] {
             &["ExternalExpanding", "Resizing", "VolumeResizeFailed", "FileSystemResizeFailed"]
         }
         Modify => &["VolumeModify", "VolumeModifyFailed"],
-        Delete => &["VolumeDelete", "VolumeFailedDelete", "VolumeFailedUpdate"],
+        Delete => &["VolumeDelete", "VolumeFailedDelete", "VolumeFailedUpdate", VOLUME_KEPT_REASON],
         Snapshot => &["SnapshotCreationFailed", "GroupSnapshotCreationFailed"],
         DeleteSnapshot => &["SnapshotDeleteError", "GroupSnapshotDeleteError"],
         Attach | Detach | Populate | Mount | Unmount | Node | Use => &[],

@@ -96,6 +96,13 @@ impl DriverInfo {
         is_from_this_driver && self.owner_of_pv(pv) == ObjectOwner::ThisProcess
     }
 
+    /// Returns whether a PV says that this driver has provisioned it, or has taken it over from the
+    /// in-tree plugin that did. external-provisioner before v3.5 deletes no other volume.
+    pub(crate) fn has_provisioned_pv(&self, pv: &PersistentVolume) -> bool {
+        let provisioner = pv.annotations().get(PROVISIONED_BY_ANNOTATION);
+        provisioner.is_some_and(|name| *name == self.name || self.is_migrated_to_driver(pv))
+    }
+
     /// Returns the process that manages a VolumeSnapshotContent or VolumeGroupSnapshotContent.
     ///
     /// `driver_name` is the object's `spec.driver`.

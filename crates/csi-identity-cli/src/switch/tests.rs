@@ -321,6 +321,22 @@ fn switch_command_adds_flags_that_keep_the_defaults_of_the_replaced_sidecar_vers
 }
 
 #[test]
+fn switch_command_keeps_static_volumes_only_for_a_provisioner_before_v3_5() {
+    let without_version = "csi-provisioner@sha256:12 --prevent-volume-mode-conversion \
+        --feature-gates=Topology=true,HonorPVReclaimPolicy=true,VolumeAttributesClass=false";
+    for (provisioner, keeps) in [
+        ("csi-provisioner:v2.2.2", true),
+        ("csi-provisioner:v3.4.1", true),
+        ("csi-provisioner:v3.5.0", false),
+        (without_version, false),
+    ] {
+        let output = switch(&chart(&[provisioner]), "");
+        assert_eq!(output.containers()[0]["image"], IMAGE);
+        assert_eq!(output.text.contains("--delete-static-volumes=false"), keeps, "{provisioner}");
+    }
+}
+
+#[test]
 fn switch_command_explains_the_mistake_in_invalid_manifests_or_flags() {
     let valid_chart = chart(&[PROVISIONER]);
     for (input, flags, expected) in [

@@ -95,6 +95,11 @@ impl Flag {
         self.sidecars.contains([letter, letter.to_ascii_lowercase()])
     }
 
+    /// Whether any version of the upstream sidecar has the flag.
+    pub(crate) fn is_from_upstream(&self, job: Job) -> bool {
+        self.sidecars.contains(job_letter(job))
+    }
+
     /// Whether this version of the upstream sidecar has the flag.
     pub fn exists_upstream(&self, job: Job, version: Version) -> bool {
         self.sidecars

@@ -58,8 +58,13 @@ pub(super) fn earlier_defaults(job: Job, version: Version) -> Vec<FlagDefault> {
 
 /// Whether the sidecar relies on a default that differs between its versions: `flags` does not set
 /// a flag or feature gate whose default has changed.
+///
+/// No upstream sidecar can set `--delete-static-volumes`, so that flag does not count. A provisioner
+/// that sets all other flags has the gate `VolumeAttributesClass` of v4.0, and deletes such volumes.
 pub(super) fn defaults_depend_on_version(job: Job, flags: &ContainerFlags) -> bool {
-    Flag::of(job).any(|flag| flag.earlier_default.is_some() && !flags.sets(flag))
+    Flag::of(job)
+        .filter(|flag| flag.is_from_upstream(job))
+        .any(|flag| flag.earlier_default.is_some() && !flags.sets(flag))
 }
 
 /// Formats flags with their default values as command-line arguments. All feature gates share one
