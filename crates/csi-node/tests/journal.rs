@@ -189,3 +189,12 @@ async fn a_journal_is_replayed_despite_a_wrong_group_checksum_unless_it_has_fast
     debugfs(&node, "set_bg 0 itable_unused 1");
     assert_refused(&mut node, Code::DataLoss, "has data").await;
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_replay_of_a_journal_costs_only_one_more_mount() {
+    let node = after_crash("").await;
+    node.assert_intact().await;
+    // One mount was before the crash, and one was for the pod.
+    assert_eq!(node.sh("dumpe2fs -h image | sed -n 's/^Mount count: *//p'"), "3");
+}
