@@ -82,6 +82,8 @@ async fn node_publish_refuses_raw_block_access_to_a_staged_filesystem() {
 #[ignore = "needs root"]
 async fn node_publish_fails_if_the_volume_is_unmounted_from_its_staging_path_during_the_call() {
     let node = directory_node();
+    // Below a shared mount, the call's bind mount of a directory onto itself would not stay.
+    node.sh("mount --bind --make-private $PWD $PWD");
     node.stage().await.unwrap();
     // The call itself unmounts this target, after it has checked the staging path.
     assert_fails(node.publish("staging", true).await, Code::Unavailable, "was just unmounted");
