@@ -7,7 +7,7 @@ from collections.abc import Callable
 # The default timeout in seconds. It is long, because the CPU can be busy, and the driver can take 10 s to notice a
 # change on a disk.
 DEFAULT_TIMEOUT = 30
-# The factor by which all time limits of these tests are longer on a slow machine, such as that of interop/kernels
+# The factor by which all time limits of these tests are longer on a slow machine, such as an emulated machine
 TIME_FACTOR = int(os.environ.get("DISKS_TIME_FACTOR", "1"))
 
 

@@ -196,8 +196,9 @@ async fn deletes_volume(flags: &str, situation: &str, policy: &str, is_running: 
 
 #[tokio::test(start_paused = true)]
 async fn the_provisioner_deletes_the_same_volumes_as_the_upstream_version_that_it_replaces() {
-    // Whether csi-provisioner v3.4.0 and v6.4 delete the volume of a PV with the policy Delete: if
-    // they start after the PVC's deletion, and if they already run.
+    // Whether the volume of a PV with the policy Delete is deleted with the defaults of v3.4 and of
+    // v6.4: if the provisioner starts after the PVC's deletion, and if it already runs. The values
+    // follow from `shouldDelete` and `handleProtectionFinalizer` in upstream's library.
     for (situation, v3_4, v6_4) in [
         ("provisioned", [true, true], [true, true]),
         ("provisioned, finalizer", [true, true], [true, true]),
