@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
-use csi_identity::{CallError, Check, Client, Plugin, Service, VolumeExpansion};
+use csi_identity::{
+    CallError, Check, Client, Plugin, Readiness, ReadinessHandle, Service, VolumeExpansion,
+};
 use csi_testkit::Node;
 use csi_testkit::kubelet::{Event, Fault};
 use humantime::format_rfc3339_millis;
@@ -75,20 +77,19 @@ async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result
     let plugin = Plugin::new(DRIVER_NAME, "1.2.3")?
         .served_elsewhere(Service::Controller)
         .volume_expansion(VolumeExpansion::Online)
-        .check("backend", check)
-        .fail_while_starting();
+        .check("backend", check);
+    let readiness = plugin.readiness();
     let (stop, stopped) = oneshot::channel::<()>();
     let mut driver_task =
         tokio::spawn(plugin.run_until(node.options(DRIVER_NAME), async { _ = stopped.await }));
     tokio::select! {
-        result = run_steps_with_driver(node, address, printer) => result?,
+        result = run_steps_with_driver(node, address, &readiness, printer) => result?,
         result = &mut driver_task => {
             result?.context("the driver failed")?;
             bail!("the driver stopped before the end of the demo");
         }
     }
 
-    printer.print_step("The driver stops. The kubelet deregisters it.")?;
     drop(stop);
     driver_task.await?.context("the driver failed")?;
     printer.print_events_until("deregistered").await?;
@@ -99,11 +100,18 @@ async fn run_steps(node: &Node, printer: &mut DemoPrinter<'_>) -> anyhow::Result
 async fn run_steps_with_driver(
     node: &Node,
     address: SocketAddr,
+    readiness: &ReadinessHandle,
     printer: &mut DemoPrinter<'_>,
 ) -> anyhow::Result<()> {
     let client = Client::new(node.endpoint(DRIVER_NAME), STEP_TIMEOUT);
     let get_info = async || client.plugin_info().await.map(|info| info::to_text(&info));
     let probe = async || Ok(format!("ready: {}", client.probe().await?.unwrap_or(true)));
+    let get_reason = async || {
+        let state = readiness.get();
+        let reason = state.reason().unwrap_or_default();
+        // With the error's number, the reason would not fit on one line.
+        Ok(reason.split(" (os error").next().unwrap_or(reason).to_owned())
+    };
 
     printer.print_step("1. Who is the driver? Kubernetes will know it by this name.")?;
     printer.call_until("GetPluginInfo", get_info, "vendor_version").await?;
@@ -114,16 +122,16 @@ async fn run_steps_with_driver(
         &capabilities::to_text(&client.capabilities().await?),
     )?;
 
-    printer
-        .print_step("3. Is it ready? Not yet, and this driver says why. The registration waits.")?;
-    printer.call_until("Probe", probe, &address.to_string()).await?;
+    printer.print_step("3. Is it ready? Not yet, and that is no error. The registration waits.")?;
+    printer.call_until("Probe", probe, "ready: false").await?;
+    printer.call_until("reason", get_reason, &address.to_string()).await?;
 
-    printer.print_step("The backend comes up. The driver registers with the kubelet.")?;
+    printer.print_step(
+        "The backend comes up. The driver registers, and stays registered during a short outage.",
+    )?;
     let backend = TcpListener::bind(address).await?;
     printer.call_until("Probe", probe, "ready: true").await?;
     printer.print_events_until("registered").await?;
-
-    printer.print_step("The backend goes down and comes back. The driver stays registered.")?;
     drop(backend);
     printer.call_until("Probe", probe, "ready: false").await?;
     let _backend = TcpListener::bind(address).await?;
@@ -134,7 +142,12 @@ async fn run_steps_with_driver(
     node.kubelet().restart();
     printer.print_events_until("refused").await?;
     printer.print_events_until("registered").await?;
-    Ok(())
+
+    printer.print_step(
+        "The driver breaks. Only a restart helps, so Probe fails. The driver is stopped.",
+    )?;
+    readiness.set("worker", Readiness::broken("the thread has crashed"));
+    printer.call_until("Probe", probe, "NOT_READY").await
 }
 
 /// Prints the steps of the demo, the driver's responses, and the events of the simulated kubelet.

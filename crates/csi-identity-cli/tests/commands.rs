@@ -397,16 +397,20 @@ fn demo_command_shows_the_three_calls_in_order_on_one_screen() {
     let demo = run_cli("demo");
     assert_eq!((demo.code, &*demo.stderr), (0, ""));
     assert_fits_on_one_screen(&demo.stdout);
+    assert_eq!(demo.stdout.matches("NOT_READY").count(), 1, "{}", demo.stdout);
     let mut rest = demo.stdout.as_str();
     for text in [
         "GetPluginInfo",
         "disk.acme.io",
         "GetPluginCapabilities",
         "CONTROLLER_SERVICE",
-        "NOT_READY: backend: cannot connect",
+        "ready: false",
+        "backend: cannot connect",
         "ready: true",
         "  registered",
         "ready: false",
+        "Only a restart helps",
+        "FAILED_PRECONDITION: NOT_READY",
         "csi-identity verify",
     ] {
         rest = rest.split_once(text).unwrap_or_else(|| panic!("no {text:?} in {rest}")).1;
