@@ -17,6 +17,7 @@ from harness.workloads import count, create, execute, wait_until_ready
 pytestmark = pytest.mark.usefixtures("viewer")
 
 # The file stays open, so that it does not come back when the test deletes it.
+ABSENT_DRIVER = scripted.Driver.manifest.replace("scripted", "absent")
 WRITE = "i=0; while true; do i=$((i + 1)); echo $i; sleep 0.1; done > /data/count"
 
 
@@ -43,7 +44,10 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
         log = "".join(kubectl(f"logs --namespace=storage deployment/controller {name}") for name in SIDECARS)
         # Group snapshots are optional, and the chart does not allow them.
         assert not [line for line in log.splitlines() if "forbidden" in line and "groupsnapshot" not in line]
+        kubectl("apply -f -", input=ABSENT_DRIVER)
+        assert "absent.example.org" in user.run("csi-identity status", fails=True)
         assert "switched" in user.follow("check-switch").splitlines()
+        kubectl("delete -f -", input=ABSENT_DRIVER)
         user.environment["APP_DIR"] = "/data/missing"
         assert "cannot use /data/missing" in user.follow("check-switch", fails=True)
         user.follow("helm rollback")

@@ -15,6 +15,12 @@ printf '%s|' "$@" >>calls
 case "$*" in
 $FAILING) exit "$CODE" ;;
 "get pods"*) echo "$PODS" ;;
+*volumeMounts*) echo "$MOUNTS" ;;
+*'"data")].persistentVolumeClaim'*) echo "$PVC" ;;
+*'"data")].ephemeral'*) echo "$EPHEMERAL" ;;
+*'"data")].csi'*) echo "$INLINE" ;;
+"get pvc/db-0-data "*) echo pv-1 ;;
+"get pv/pv-1 "*) echo "$PV" ;;
 get*) echo "$WORKLOAD" ;;
 esac
 """
@@ -45,7 +51,29 @@ def test_a_switched_workload_passes_and_the_test_file_is_deleted(check):
     _, calls = check(0, "--timeout=9s")
     assert "rollout|status|deploy/disk|--namespace=storage|--timeout=9s|" in calls
     assert "of=/my data/.switch-check|count=1|conv=fsync|" in calls
-    assert calls.endswith("exec|db-0|--namespace=shop|--|rm|/my data/.switch-check|status|")
+    assert "exec|db-0|--namespace=shop|--|rm|/my data/.switch-check|" in calls
+
+
+@pytest.mark.parametrize(
+    "volume",
+    [
+        {"PVC": "db-0-data", "PV": "disk.io "},
+        {"PVC": "db-0-data", "PV": " disk.io"},
+        {"EPHEMERAL": "{}", "PV": "disk.io "},
+        {"INLINE": "disk.io"},
+    ],
+    ids=["pvc", "in-tree", "ephemeral", "inline"],
+)
+def test_only_a_problem_of_the_volumes_driver_fails_the_check(check, volume):
+    mounts = "other /my\ndata /my data/\nkeys /my data/keys"
+    check(0, MOUNTS=mounts, FAILING="status", **volume)
+    check(1, MOUNTS=mounts, FAILING="status disk.io", **volume)
+
+
+@pytest.mark.parametrize("volume", [{}, {"PVC": "db-0-data", "FAILING": "get pv/*"}])
+def test_all_drivers_are_checked_if_the_volumes_driver_is_unknown(check, volume):
+    _, calls = check(0, MOUNTS="data /my data", **volume)
+    assert calls.endswith("|status|")
 
 
 def test_read_only_neither_writes_nor_deletes(check):
