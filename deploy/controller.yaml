@@ -1,21 +1,22 @@
 # The controller pods of a CSI driver, with one csi-identity agent instead of external-provisioner, external-attacher,
 # external-resizer, csi-snapshotter and livenessprobe. daemonset.yaml has the node pods.
 #
-# Put your driver into the container "driver". docs/guides/agent.md has the steps.
+# docs/guides/agent.md shows how to name the objects after your driver, create their namespace, and put your driver into
+# the container "driver".
 #
 # csi-identity:dev is a placeholder. docs/guides/install.md shows how to build the image, and which name to use.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: csi-controller
-  namespace: kube-system
+  name: disk-example-org-controller
+  namespace: disk-example-org
 ---
 # Each group of rules is complete, so you can delete the group of a controller that you do not run.
 # These rules give no access to Secrets. docs/reference/rbac.md lists what Secrets and some flags need.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: csi-controller
+  name: disk-example-org-controller
 rules:
   # All controllers
   - {apiGroups: [""], resources: [events], verbs: [list, create, patch]}
@@ -58,16 +59,17 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: csi-controller
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: csi-controller}
+  name: disk-example-org-controller
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: disk-example-org-controller}
 subjects:
-  - {kind: ServiceAccount, name: csi-controller, namespace: kube-system}
+  - {kind: ServiceAccount, name: disk-example-org-controller, namespace: disk-example-org}
 ---
+# This Role covers all Leases of its namespace. In kube-system, it would include the Leases of Kubernetes itself.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: csi-controller
-  namespace: kube-system
+  name: disk-example-org-controller
+  namespace: disk-example-org
 rules:
   # --leader-election
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
@@ -77,26 +79,27 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: csi-controller
-  namespace: kube-system
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: csi-controller}
+  name: disk-example-org-controller
+  namespace: disk-example-org
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: disk-example-org-controller}
 subjects:
-  - {kind: ServiceAccount, name: csi-controller, namespace: kube-system}
+  - {kind: ServiceAccount, name: disk-example-org-controller, namespace: disk-example-org}
 ---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: csi-controller
-  namespace: kube-system
+  name: disk-example-org-controller
+  namespace: disk-example-org
 spec:
   replicas: 2
   selector:
-    matchLabels: {app: csi-controller}
+    matchLabels: {app: disk-example-org, component: controller}
   template:
     metadata:
-      labels: {app: csi-controller}
+      labels: {app: disk-example-org, component: controller}
     spec:
-      serviceAccountName: csi-controller
+      serviceAccountName: disk-example-org-controller
+      # Some clusters, such as GKE, allow this class outside kube-system only with a ResourceQuota for it.
       priorityClassName: system-cluster-critical
       nodeSelector: {kubernetes.io/os: linux}
       topologySpreadConstraints:
@@ -104,7 +107,7 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app: csi-controller}
+            matchLabels: {app: disk-example-org, component: controller}
       securityContext:
         # The agent can open the driver's socket only if both run as the same user. Any user works for the agent.
         runAsUser: 0

@@ -1,12 +1,10 @@
 # A CSI driver on every node, with csi-identity instead of node-driver-registrar and livenessprobe.
 #
-# The driver here is csi-identity itself, which has no volumes. docs/guides/agent.md shows how to put your driver into
-# the container "driver". controller.yaml has the controller pods.
+# The driver here is csi-identity itself, which has no volumes. docs/guides/agent.md shows how to name the objects after
+# your driver, create their namespace, and put your driver into the container "driver". controller.yaml has the
+# controller pods.
 #
 # csi-identity:dev is a placeholder. docs/guides/install.md shows how to build the image, and which name to use.
-#
-# This DaemonSet needs no access to the API server. docs/guides/readiness.md shows how to publish the driver's version
-# and readiness, and docs/reference/rbac.md lists the RBAC permissions for that.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -15,21 +13,32 @@ spec:
   # Set this to true if the driver implements ControllerPublishVolume.
   attachRequired: false
   podInfoOnMount: false
+  # The kubelet gives a volume's files to the pod's fsGroup. Set this to None if the storage does not allow chown.
+  fsGroupPolicy: File
+---
+# This account has no permissions unless you apply node-rbac.yaml.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: disk-example-org-node
+  namespace: disk-example-org
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: csi-driver
-  namespace: kube-system
+  name: disk-example-org-node
+  namespace: disk-example-org
 spec:
   # Keep the default maxSurge of 0, because the old and the new pod cannot share the driver's socket.
   selector:
-    matchLabels: {app: csi-driver}
+    matchLabels: {app: disk-example-org, component: node}
   template:
     metadata:
-      labels: {app: csi-driver}
+      labels: {app: disk-example-org, component: node}
     spec:
+      serviceAccountName: disk-example-org-node
       automountServiceAccountToken: false
+      # Some clusters, such as GKE, allow this class outside kube-system only with a ResourceQuota for it.
       priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
       tolerations:
@@ -78,6 +87,14 @@ spec:
             # The same socket, as the kubelet sees it
             - --kubelet-registration-path=/var/lib/kubelet/plugins/disk.example.org/csi.sock
             - --http-endpoint=:9808
+            # These flags need node-rbac.yaml, and automountServiceAccountToken: true above.
+            # - --publish-identity
+            # - --startup-taint=disk.example.org/not-ready
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports:
             - {name: http, containerPort: 9808}
           # An update stops at the first node where the driver is not registered.

@@ -1,67 +1,158 @@
-"""A reader follows the agent's guide, and deploys a driver with the two manifests of deploy/."""
+"""A reader follows the agent's guide for two drivers, and then tries the example of the install page."""
 
 import re
+import shutil
 
+import pytest
 import yaml
 
-from harness import cluster, deployment, scripted, status
-from harness.cluster import NODE, WORK, kubectl, until
+from harness import cluster, scripted, status
+from harness.cluster import NODE, WORK, api, kubectl, until
 from harness.leftovers import nothing_is_left
 from harness.objects import is_registered
 from harness.pages import ROOT, blocks
-from harness.processes import BUILT
+from harness.switching import User
 
-PAGE = ROOT / "docs/guides/agent.md"
-NAME = "disk.example.org"
-LOGS = f"logs --namespace={deployment.NAMESPACE} --selector=app={deployment.NAME} --container=agent --tail=-1"
+GUIDES = ROOT / "docs/guides"
+[COPY, VERIFY, RUN_NODES, PUBLISH, RUN_CONTROLLERS, CREATE, EXPAND, DELETE] = blocks(GUIDES / "agent.md", "console")
+[MOUNTS, VOLUME] = blocks(GUIDES / "agent.md", "yaml")
+ARCHIVE = WORK / "archive"
 
 
-def test_volume_is_created_attached_expanded_and_deleted_through_the_deployment(viewer):
-    [mounts, volume] = blocks(PAGE, "yaml")
-    nodes = (ROOT / "deploy/daemonset.yaml").read_text().replace("attachRequired: false", "attachRequired: true")
-    save("daemonset.yaml", with_driver(nodes, [f"--node-id={NODE}"], resources={}, **yaml.safe_load(mounts)))
-    save("controller.yaml", with_driver(deployment.MANIFEST, []))
-    save("volume.yaml", volume)
-    [verify, run_nodes, run_controllers, create, expand, delete] = blocks(PAGE, "console")
+@pytest.fixture(autouse=True)
+def archive(viewer, afterwards):
+    shutil.copytree(ROOT / "deploy", ARCHIVE)
+    afterwards.callback(shutil.rmtree, ARCHIVE)
 
-    cluster.output([BUILT / "csi-identity", *verify.removeprefix("$ csi-identity").split()], cwd=WORK)
-    follow(run_nodes)
-    follow(run_controllers)
-    status.wait_for_report(NAME, "four leaders", lambda report: len(report["leaders"]) == 4 and not report["problems"])
-    follow(create)
-    [disk] = scripted.DIR.glob("volumes/*")
-    assert (scripted.DIR / "attached" / disk.name).read_text() == NODE
-    follow(expand)
-    assert disk.stat().st_size == 2 << 30
-    # The scripted driver mounts nothing, and unpublishes only an empty directory.
-    kubectl("exec example -- rm /data/file")
-    follow(delete)
+
+@pytest.mark.timeout(900)
+def test_two_drivers_work_side_by_side_and_survive_the_example(afterwards):
+    # The second driver has the name that the files use as a placeholder.
+    first, second = Reader("disk.acme.io"), Reader("disk.example.org")
+    for reader in first, second:
+        afterwards.callback(reader.uninstall)
+        reader.install()
+    pods = [first.pods(), second.pods()]
+
+    user = User(3)
+    user.directory = ARCHIVE
+    [start, remove] = [block for block in blocks(GUIDES / "install.md", "console") if "trial" in block]
+    assert "trial.example.org" in follow(user, re.sub("IMAGE=.*", "IMAGE=csi-identity:dev", start))
+    follow(user, remove)
+    until("the example is gone", lambda: not is_registered("trial.example.org"), 60)
+    assert [first.pods(), second.pods()] == pods
+    for reader in first, second:
+        assert is_registered(reader.driver) and kubectl(f"get csidriver {reader.driver}")
+        assert not reader.may("controller", "update leases/kube-scheduler --namespace=kube-system")
+
+    publish_version_and_remove_taint(first)
+    assert first.may("node", "patch csinodes") and not second.may("node", "patch csinodes")
+    use_a_volume(first)
+
+
+@pytest.mark.timeout(600)
+def test_after_the_upgrade_steps_only_the_new_controllers_lead(afterwards):
+    reader = Reader("disk.acme.io")
+    afterwards.callback(reader.uninstall)
+    for file in "daemonset.yaml", "controller.yaml":
+        old = cluster.output(["git", "show", f"c9ee000e:deploy/{file}"], cwd=ROOT)
+        kubectl("apply -f -", input=reader.with_driver(old.replace("disk.example.org", reader.driver)))
+    until("the old pod registers", lambda: is_registered(reader.driver), 60)
+    reader.wait_for_leaders()
+    follow(reader, CREATE)
+
+    [steps] = blocks(GUIDES / "upgrade-from-development.md", "console")
+    follow(reader, steps)
+    assert not re.search("csi-controller|csi-driver|acme", kubectl("get pods,leases --namespace=kube-system"))
+    reader.install()
+    assert kubectl("exec example -- cat /data/file") == "hello\n"
+    follow(reader, DELETE)
     nothing_is_left()
-    assert not [*scripted.DIR.glob("volumes/*"), *scripted.DIR.glob("attached/*")]
-    assert "forbidden" not in kubectl(LOGS)
-
-    kubectl("delete -f controller.yaml -f daemonset.yaml --cascade=foreground --timeout=90s", cwd=WORK)
-    until("the kubelet forgets the driver", lambda: not is_registered(NAME), 30)
 
 
-def with_driver(manifest, flags, **fields):
-    """Puts the scripted driver into the container `driver`. A directory of the node acts as its storage array."""
-    objects = list(yaml.safe_load_all(manifest))
-    pod = objects[-1]["spec"]["template"]["spec"]
-    [driver] = [container for container in pod["containers"] if container["name"] == "driver"]
-    arguments = ["--endpoint=unix:///csi/csi.sock", "--network", "--dir=/array", f"--name={NAME}", *flags]
-    driver.update(fields, image="example.org/scripted-driver:1", args=arguments)
-    driver["volumeMounts"].append({"name": "array", "mountPath": "/array"})
-    pod["volumes"].append({"name": "array", "hostPath": {"path": str(scripted.DIR), "type": "DirectoryOrCreate"}})
-    return yaml.safe_dump_all(objects)
+def publish_version_and_remove_taint(reader):
+    taint = f"{reader.driver}/not-ready"
+    kubectl(f"taint node {NODE} {taint}:NoSchedule")
+    nodes = reader.nodes.replace("# - --", "- --").replace("Token: false", "Token: true")
+    (reader.directory / "daemonset.yaml").write_text(reader.with_driver(nodes))
+    reader.run("csi-identity verify --strict --manifests .")
+    follow(reader, PUBLISH)
+    until("the taint is removed", lambda: taint not in kubectl(f"get node {NODE} -o jsonpath={{.spec.taints}}"), 90)
+    status.wait_for_state(reader.driver, "ready")
+    annotations = api(f"/apis/storage.k8s.io/v1/csinodes/{NODE}")["metadata"]["annotations"]
+    assert re.match(r"version: \d", annotations[status.PREFIX + reader.driver])
 
 
-def save(name, manifest):
-    cluster.import_images(manifest)
-    (WORK / name).write_text(manifest)
+def use_a_volume(reader):
+    follow(reader, CREATE)
+    [disk] = reader.array.glob("volumes/*")
+    assert (reader.array / "attached" / disk.name).read_text() == NODE
+    assert "a pod has written" in reader.run("../run-canary example")
+    follow(reader, EXPAND)
+    assert disk.stat().st_size == 2 << 30
+    follow(reader, DELETE)
+    nothing_is_left()
+    assert not [*reader.array.glob("volumes/*"), *reader.array.glob("attached/*")]
+    assert "forbidden" not in reader.run("kubectl logs -n $NAME --selector=app=$NAME --container=agent --tail=-1")
 
 
-def follow(block):
-    """Runs the kubectl commands of a block, and expects the output that the page shows."""
-    for command, expected in re.findall(r"^\$ kubectl (.*)\n((?:[^$].*\n)*)", block, re.MULTILINE):
-        assert expected in kubectl(command, cwd=WORK), command
+class Reader(User):
+    """Has prepared the manifests for the scripted driver. A directory of the node acts as its storage array."""
+
+    def __init__(self, driver):
+        super().__init__(3)
+        self.driver, self.array, self.directory = driver, scripted.DIR / driver, ARCHIVE
+        name, directory = follow(self, COPY.replace("disk.acme.io", driver) + "$ echo $NAME $PWD\n").split()
+        self.environment |= {"DRIVER": driver, "NAME": name}
+        self.directory = ARCHIVE / directory
+        self.nodes = (self.directory / "daemonset.yaml").read_text()
+        for file in self.directory / "daemonset.yaml", self.directory / "controller.yaml":
+            file.write_text(self.with_driver(file.read_text()))
+        (self.directory / "volume.yaml").write_text(VOLUME.replace("disk.acme.io", driver))
+        cluster.import_images(VOLUME)
+
+    def with_driver(self, manifest):
+        """Puts the scripted driver into the container `driver`, and imports the images."""
+        objects = list(yaml.safe_load_all(manifest.replace("attachRequired: false", "attachRequired: true")))
+        pod = objects[-1]["spec"]["template"]["spec"]
+        [driver] = [container for container in pod["containers"] if container["name"] == "driver"]
+        arguments = ["--endpoint=unix:///csi/csi.sock", "--network", "--dir=/array", f"--name={self.driver}"]
+        if objects[-1]["kind"] == "DaemonSet":
+            arguments.append(f"--node-id={NODE}")
+            driver.update(yaml.safe_load(MOUNTS), resources={})
+        driver.update(image="example.org/scripted-driver:1", args=arguments)
+        driver["volumeMounts"].append({"name": "array", "mountPath": "/array"})
+        pod["volumes"].append({"name": "array", "hostPath": {"path": str(self.array), "type": "DirectoryOrCreate"}})
+        manifest = yaml.safe_dump_all(objects)
+        cluster.import_images(manifest)
+        return manifest
+
+    def install(self):
+        follow(self, VERIFY.replace("verify", "verify --strict"))
+        follow(self, RUN_NODES)
+        follow(self, RUN_CONTROLLERS)
+        self.wait_for_leaders()
+
+    def wait_for_leaders(self):
+        status.wait_for_report(
+            self.driver, "four leaders", lambda report: len(report["leaders"]) == 4 and not report["problems"]
+        )
+
+    def pods(self):
+        return self.run("kubectl get pods -n $NAME -o jsonpath='{.items[*].metadata.uid}'")
+
+    def may(self, account, request):
+        command = f"kubectl auth can-i {request} --as=system:serviceaccount:$NAME:$NAME-{account} 2>/dev/null || true"
+        return {"yes": True, "no": False}[self.run(command).strip()]
+
+    def uninstall(self):
+        self.run("kubectl delete -f controller.yaml -f daemonset.yaml --cascade=foreground --timeout=90s")
+        until("the kubelet forgets the driver", lambda: not is_registered(self.driver), 30)
+
+
+def follow(user, block):
+    """Runs the commands of a block, and expects the output that the page shows."""
+    output = user.run("\n".join(re.findall(r"(?m)^\$ (.*)", block)))
+    for expected in re.findall(r"(?m)^[^$\n].*", block):
+        assert expected in output
+    return output

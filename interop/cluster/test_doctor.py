@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import cluster, host, loop
+from harness import cluster, deployment, host, loop
 from harness.cluster import kubectl, until
 from harness.objects import is_registered, registered
 from harness.processes import BUILT, INTEROP, Failure, accepts
@@ -98,7 +98,7 @@ def start_registrar(stack: ExitStack) -> subprocess.Popen[str]:
 
 def use_other_root(stack: ExitStack) -> None:
     """Installs a driver whose manifest has another root directory of the kubelet."""
-    manifest = (INTEROP.parent / "deploy/daemonset.yaml").read_text()
+    manifest = deployment.NODES
     manifest = manifest.replace(str(cluster.KUBELET), str(OTHER_ROOT))
     manifest = manifest.replace("type: Directory}", "type: DirectoryOrCreate}")
     cluster.import_images(manifest)

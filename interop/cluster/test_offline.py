@@ -12,9 +12,11 @@ import pytest
 from harness import cluster
 from harness.cluster import WORK, kubectl, until
 from harness.objects import is_registered
-from harness.pages import ROOT
+from harness.pages import ROOT, blocks
 
-NAME = "disk.example.org"
+NAME = "trial.example.org"
+PAGE = ROOT / "docs/guides/install.md"
+[START, REMOVE] = [block for block in blocks(PAGE, "console") if "trial" in block]
 SITE = WORK / "site"
 # containerd uses plain HTTP for this host.
 REGISTRY = "localhost:5000"
@@ -40,8 +42,9 @@ def site(afterwards):
 
 
 def test_image_from_the_archive():
-    assert re.search(rf"{cluster.NODE} +{NAME}", follow("Load the image with containerd"))
-    daemon_set = json.loads(kubectl("get daemonset/csi-driver --namespace=kube-system --output=json"))
+    follow("Load the image with containerd")
+    assert re.search(rf"{cluster.NODE} +{NAME}", run(START))
+    daemon_set = json.loads(kubectl("get daemonset/trial-example-org-node --namespace=trial-example-org --output=json"))
     containers = daemon_set["spec"]["template"]["spec"]["containers"]
     assert {container["image"].split("/")[0] for container in containers} == {"local.invalid"}
     [archive] = SITE.glob(f"*-{os.uname().machine}-linux-sidecars.tar")
@@ -59,6 +62,7 @@ def test_images_from_a_private_registry(afterwards):
     afterwards.callback(cluster.terminate, registry)
     until("the registry listens", is_listening)
     follow("Or push the image to a private registry")
+    run(START.replace("local.invalid", REGISTRY))
     assert is_registered(NAME)
     [image] = [image for image in our_images() if "@" not in image]
     assert image.startswith(f"{REGISTRY}/")
@@ -68,8 +72,12 @@ def test_images_from_a_private_registry(afterwards):
 
 def follow(heading):
     """Runs the commands of a section of the page, and returns their output."""
-    section = (ROOT / "docs/guides/install.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    script = "".join(re.findall("^```console\n(.*?)^```$", section, re.MULTILINE | re.DOTALL))
+    section = PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return run("".join(re.findall("^```console\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)))
+
+
+def run(script):
+    """Runs the commands of a console block, and returns their output."""
     script = re.sub(r"(?m)^\$ ", "", script).replace("registry.example.org", REGISTRY)
     environment = os.environ | {
         "PATH": f"{SITE}/bin:{os.environ['PATH']}",
@@ -97,7 +105,7 @@ def our_images():
 
 
 def remove_example():
-    kubectl(f"delete -f {SITE}/daemonset.yaml --cascade=foreground --timeout=60s")
+    run(REMOVE)
     until("the driver is gone", lambda: not is_registered(NAME), 60)
     cluster.output([*CTR, "images", "remove", *our_images()])
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from harness import cluster
+from harness import cluster, deployment
 from harness.cluster import kubectl, terminate, until
 from harness.kubelets import RealKubelet, SimulatedKubelet
 from harness.objects import is_registered
@@ -143,7 +143,7 @@ def test_plugin_is_registered_again_after_each_restart(kubelet):
 
 @pytest.mark.timeout(600)
 def test_driver_and_agent_in_a_daemonset():
-    manifest = (INTEROP.parent / "deploy/daemonset.yaml").read_text()
+    manifest = deployment.NODES
     kubelet = RealKubelet()
 
     def expect(event):
@@ -154,8 +154,8 @@ def test_driver_and_agent_in_a_daemonset():
     cluster.import_images(manifest)
     kubectl("apply -f -", input=manifest)
     expect("`kubectl apply -f deploy/daemonset.yaml`")
-    kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=60s")
-    kubectl("rollout restart daemonset/csi-driver --namespace kube-system")
+    kubectl(f"rollout status {deployment.DAEMON_SET} --timeout=60s")
+    kubectl(f"rollout restart {deployment.DAEMON_SET}")
     until("the old pod goes", lambda: not is_registered(NAME))
     expect("`kubectl rollout restart`")
     kubelet.stop()
@@ -175,7 +175,7 @@ def test_driver_and_agent_in_a_daemonset():
     shutil.rmtree(cluster.KUBELET / "plugins" / NAME)
     until("the agent exits", lambda: not is_registered(NAME), 60)
     until("the driver is registered in its new directory", lambda: is_registered(NAME), 120)
-    kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=60s")
+    kubectl(f"rollout status {deployment.DAEMON_SET} --timeout=60s")
     if not cluster.version.is_before("1.22"):
         expect_surge_to_wait()
     kubectl("delete -f -", input=manifest)
@@ -185,9 +185,9 @@ def test_driver_and_agent_in_a_daemonset():
 def expect_surge_to_wait():
     """Two drivers cannot have the same socket, so the first one keeps it while it is ready. `maxSurge` needs 1.22."""
     surge = '{"spec": {"updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}}'
-    kubectl(f"patch daemonset/csi-driver --namespace kube-system --patch '{surge}'")
-    kubectl("rollout restart daemonset/csi-driver --namespace kube-system")
-    status = kubectl("rollout status daemonset/csi-driver --namespace kube-system --timeout=15s", check=False)
+    kubectl(f"patch {deployment.DAEMON_SET} --patch '{surge}'")
+    kubectl(f"rollout restart {deployment.DAEMON_SET}")
+    status = kubectl(f"rollout status {deployment.DAEMON_SET} --timeout=15s", check=False)
     assert "successfully" not in status
     assert is_registered(NAME)
 

@@ -15,7 +15,7 @@ metadata: {name: huawei-csi-controller, namespace: huawei-csi}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata: {name: huawei-csi-controller}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: csi-controller}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: disk-example-org-controller}
 subjects: [{kind: ServiceAccount, name: huawei-csi-controller, namespace: huawei-csi}]
 ---
 apiVersion: storage.k8s.io/v1

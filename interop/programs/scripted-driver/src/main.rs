@@ -116,7 +116,7 @@ impl Node for Driver {
         &self,
         request: Request<NodeUnpublishVolumeRequest>,
     ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
-        _ = fs::remove_dir(&request.get_ref().target_path);
+        _ = fs::remove_dir_all(&request.get_ref().target_path);
         self.answer("NodeUnpublishVolume", Response::new(NodeUnpublishVolumeResponse {}))
     }
 }
