@@ -51,7 +51,9 @@ struct ObjectLister {
 pub(super) async fn read_cluster_state(node_name: String) -> Result<ClusterState, String> {
     let (sender, receiver) = oneshot::channel();
     thread::spawn(move || {
-        let cluster = match Builder::new_current_thread().enable_all().build() {
+        // The runtime outlives the sending, because dropping it waits for a hanging DNS lookup.
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let cluster = match &runtime {
             Ok(runtime) => runtime.block_on(query_api_server(&node_name)),
             Err(error) => Err(error.to_string()),
         };
