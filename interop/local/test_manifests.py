@@ -80,6 +80,59 @@ def test_the_examples_pass(ours):
     assert verify(ours, ROOT / "deploy").returncode == 0
 
 
+def guide_manifests(*edits):
+    """The files of the agent's guide, with the guide's mounts and with pairs of an old and a new text."""
+    files = [(ROOT / f"deploy/{name}.yaml").read_text() for name in ("daemonset", "controller", "node-rbac")]
+    [mounts, volume] = blocks(ROOT / "docs/guides/agent.md", "yaml")
+    text = "---\n".join([*files, volume.replace("disk.acme.io", "disk.example.org")])
+    placeholder = text[text.index("          resources:") : text.index("        - name: agent")]
+    for old, new in [(placeholder, mounts), *edits]:
+        assert old in text
+        text = text.replace(old, new)
+    return text
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [],
+        [("attachRequired: false", "attachRequired: true")],
+        [("# - --", "- --"), ("Token: false", "Token: true")],
+        [("# - --publish-identity", "- --publish-identity=false")],
+        [("# - --publish-identity", "- --publish-identity\n            - --kubeconfig=/kubeconfig")],
+    ],
+    ids=["plain", "attach", "token", "flag off", "kubeconfig"],
+)
+def test_the_guides_manifests_get_no_finding_and_no_advice(ours, edits):
+    passed, failed = results(verify(ours, "-", text=guide_manifests(*edits)))
+    assert not failed and "CSI-ID-335" in passed
+
+
+@pytest.mark.parametrize("flag", ["--publish-identity", "--startup-taint"])
+def test_a_flag_that_needs_the_api_server_is_reported_in_a_pod_without_a_token(ours, flag):
+    _, failed = results(verify(ours, "-", text=guide_manifests((f"# - {flag}", f"- {flag}"))))
+    assert list(failed) == ["CSI-ID-300"]
+    assert f"automountServiceAccountToken is false, so {flag} cannot work" in failed["CSI-ID-300"]
+
+
+@pytest.mark.parametrize(
+    ("controllers", "flag", "exits"),
+    [
+        ("provisioner", "-v", True),
+        ("provisioner", "--leader-election=false", True),
+        ("attacher", "--state-dir=/state", True),
+        ("provisioner,attacher", "--single-replica", False),
+        ("provisioner", "--state-dir=/state", False),
+        ("provisioner", "--node-deployment", False),
+        ("resizer", "-v", False),
+    ],
+)
+def test_an_agent_that_exits_without_leader_election_is_reported(ours, controllers, flag, exits):
+    edits = ("provisioner,attacher,resizer,snapshotter", controllers), ("- --leader-election", f"- {flag}")
+    _, failed = results(verify(ours, "-", text=guide_manifests(*edits)))
+    assert ("--leader-election" in failed.get("CSI-ID-320", "")) == exits
+
+
 def test_a_directory_with_utf16_is_read(ours, folder):
     (folder / "driver.yml").write_text(CLOUD.read_text(), encoding="utf-16")
     (folder / "README.md").write_text("a: b: c")

@@ -14,8 +14,9 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use csi_identity::{Metrics, Monitor};
+use csi_identity::{AgentOptions, Metrics, Monitor};
 use futures_util::future::try_join;
+use kube::config::InClusterError;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -40,12 +41,13 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Error returned by [`start_with`].
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The process does not run in a pod, or the pod has no service account.
+    /// The process does not run in a pod, or the pod has no service account token.
     #[error(
-        "cannot use the service account of a pod: {}; outside a pod, set --kubeconfig",
-        format_with_causes(.0)
+        "cannot use the service account of a pod: {}; {}",
+        format_with_causes(.0),
+        advice_for(.0)
     )]
-    InCluster(kube::config::InClusterError),
+    InCluster(InClusterError),
     /// The address or the certificate of the API server cannot be used.
     #[error("cannot prepare the connection to the API server: {}", format_with_causes(.0))]
     Client(kube::Error),
@@ -63,8 +65,8 @@ pub enum StartError {
 }
 
 // The error is not declared as the source, because its message already contains its own source.
-impl From<kube::config::InClusterError> for StartError {
-    fn from(error: kube::config::InClusterError) -> Self {
+impl From<InClusterError> for StartError {
+    fn from(error: InClusterError) -> Self {
         Self::InCluster(error)
     }
 }
@@ -228,6 +230,16 @@ pub async fn run_with(
     pending().await
 }
 
+/// Checks the options as [`start_with`] does, but starts nothing.
+///
+/// # Errors
+///
+/// Fails if the selected controllers can never work with these options.
+#[doc(hidden)]
+pub fn validate_options(options: Options, settings: Settings) -> Result<(), StartError> {
+    validate_config(&ResolvedConfig::new(&AgentOptions::default(), options, settings))
+}
+
 /// Returns a handle to the controllers, and the future that runs them until the handle stops them.
 pub(crate) fn prepare_without_thread(
     monitor: Monitor,
@@ -264,6 +276,12 @@ fn resolve_and_validate_config(
 ) -> Result<Arc<ResolvedConfig>, StartError> {
     let config = ResolvedConfig::new(&plugin.agent, options, settings);
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    validate_config(&config)?;
+    Ok(Arc::new(config))
+}
+
+/// Fails if a selected controller cannot work in the configured deployment mode.
+fn validate_config(config: &ResolvedConfig) -> Result<(), StartError> {
     if config.deployment == DeploymentMode::PerNode {
         if config.runs_controller(Controller::Attacher) {
             return Err(StartError::AttacherOnNode);
@@ -274,7 +292,21 @@ fn resolve_and_validate_config(
             return Err(StartError::NoStateDir);
         }
     }
-    Ok(Arc::new(config))
+    Ok(())
+}
+
+/// Returns the remedy for a service account that cannot be used.
+fn advice_for(error: &InClusterError) -> &'static str {
+    match error {
+        // kube reads the files only after it has found the environment variables of a pod.
+        InClusterError::ReadDefaultNamespace(cause)
+        | InClusterError::ReadCertificateBundle(cause)
+            if cause.kind() == io::ErrorKind::NotFound =>
+        {
+            "the pod has no service account token: set automountServiceAccountToken: true"
+        }
+        _ => "outside a pod, set --kubeconfig",
+    }
 }
 
 /// Runs the controllers on the current thread until `stop` is set, and restarts them in a new Tokio

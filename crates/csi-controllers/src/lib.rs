@@ -101,7 +101,7 @@ pub use node_status::IdentityOptions;
 pub use {
     api::client::{find_cluster, log_in, read_with_login},
     config::selection_flags::ClusterFlags,
-    controller_thread::run_with,
+    controller_thread::{run_with, validate_options},
     provisioner::PROVISIONER_STATE_DIR,
 };
 

@@ -83,14 +83,7 @@ impl ControllerFlags {
             config.cluster_url = url;
         }
         let plugin_options = csi_identity::Options { endpoint, agent, ..Default::default() };
-        match csi_controllers::start_with(monitor, &plugin_options, options, settings).await {
-            // Unlike a driver in Rust, the agent does not know whether the volumes are local.
-            Err(StartError::NoStateDir) => bail!(
-                "the provisioner needs --leader-election for network storage, or --state-dir for \
-                 volumes that are local to this node"
-            ),
-            result => Ok(result?),
-        }
+        Ok(csi_controllers::start_with(monitor, &plugin_options, options, settings).await?)
     }
 
     /// Validates the flags, and decides whether the controllers manage the volumes of the whole
@@ -119,7 +112,15 @@ impl ControllerFlags {
             ensure!(manages_all_nodes || !is_set, "--{flag} needs --leader-election");
         }
         options.cluster = manages_all_nodes.then_some(cluster);
-        Ok(ControllerConfig { options, settings })
+        match csi_controllers::validate_options(options.clone(), settings.clone()) {
+            Ok(()) => Ok(ControllerConfig { options, settings }),
+            // Unlike a driver in Rust, the agent does not know whether the volumes are local.
+            Err(StartError::NoStateDir) => bail!(
+                "the provisioner needs --leader-election for network storage, or --state-dir for \
+                 volumes that are local to this node"
+            ),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

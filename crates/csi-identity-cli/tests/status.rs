@@ -314,7 +314,7 @@ disk.acme.io  1.2.3 (2 nodes), 1.3.0 (1 node)  3/3    ctl-0   1 PVC
 nfs.io        ?                                ?/1    -       -
 
 Unknown:
-- nfs.io: version and readiness on 1 node: the driver runs without --publish-identity
+- nfs.io: version and readiness on 1 node: the driver runs without --publish-identity, or lacks a token or RBAC permissions
 ";
     assert_stdout_contains(&cluster.run_status(""), 0, expected);
 }

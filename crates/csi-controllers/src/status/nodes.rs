@@ -263,7 +263,10 @@ impl CsiNodeEntry {
             (Some(Err(error)), _) => {
                 StateWithReason::new(Unknown, format!("invalid annotation: {error}"))
             }
-            _ => StateWithReason::new(Unknown, "the driver runs without --publish-identity"),
+            _ => StateWithReason::new(
+                Unknown,
+                "the driver runs without --publish-identity, or lacks a token or RBAC permissions",
+            ),
         }
     }
 

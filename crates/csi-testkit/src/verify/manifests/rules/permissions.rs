@@ -9,12 +9,13 @@ use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
+use csi_manifests::command_line::Setting;
 use csi_manifests::installation::Installation;
 use csi_manifests::objects::{kind_and_name, name, text};
 use csi_manifests::rbac::{
     AccountPermissions, Scope, Verdict, is_built_in_role, role_allows, split_resource,
 };
-use csi_manifests::recognition::Job;
+use csi_manifests::recognition::{Job, Sidecar};
 use csi_manifests::required_permissions::{
     Impact, LEASES, Likelihood, RequiredPermission, required_permissions,
 };
@@ -24,15 +25,16 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-300",
-        title: "The controllers have a service account that is bound to their ClusterRole",
+        title: "Each sidecar that uses the API server has a token, and is bound to its ClusterRole",
         severity: BREAKS,
         source: "Kubernetes, RBAC authorization and service account tokens",
-        reason: "The controllers cannot use the API server, so PVCs stay Pending.",
+        reason: "The controllers cannot use the API server, so PVCs stay Pending. \
+            --publish-identity and --startup-taint have no effect.",
         fix: "Use the same name and namespace in the pod, the ServiceAccount and the subject of \
             the ClusterRoleBinding. Let the pod mount its token.",
         test: |installation, findings| {
             for workload in &installation.workloads {
-                if workload.sidecars().any(|(_, sidecar)| sidecar.is_controller()) {
+                if workload.sidecars().any(|(_, sidecar)| uses_api_server(sidecar)) {
                     match resolve_service_account(installation, workload) {
                         Ok(_) => findings.pass(),
                         Err(AccountError::Misconfigured(message)) => {
@@ -105,14 +107,34 @@ struct PermissionGap<'a> {
     doubt: Option<String>,
 }
 
+/// Whether the sidecar runs a controller, or has a flag that needs the API server.
+fn uses_api_server(sidecar: &Sidecar) -> bool {
+    sidecar.is_controller() || !node_flags_with_api_access(sidecar).is_empty()
+}
+
+/// Returns which of `--publish-identity` and `--startup-taint` a container of csi-identity sets.
+fn node_flags_with_api_access(sidecar: &Sidecar) -> Vec<&'static str> {
+    let mut flags = Vec::new();
+    if !sidecar.is_csi_identity() || sidecar.flags.is_hidden() {
+        return flags;
+    }
+    if sidecar.flags.bool_value("publish-identity", false) == Some(true) {
+        flags.push("--publish-identity");
+    }
+    if sidecar.flags.get("startup-taint") != Setting::Absent {
+        flags.push("--startup-taint");
+    }
+    flags
+}
+
 /// Returns the service account of a pod with its RBAC bindings. Fails if the account is unusable,
 /// or if the manifests do not show its permissions.
 fn resolve_service_account<'a>(
     installation: &'a Installation<'a>,
     workload: &Workload<'_>,
 ) -> Result<AccountPermissions<'a>, AccountError> {
-    let mut controllers = workload.sidecars().filter(|(_, sidecar)| sidecar.is_controller());
-    if controllers.any(|(container, sidecar)| container.has_kubeconfig(sidecar)) {
+    let mut clients = workload.sidecars().filter(|(_, sidecar)| uses_api_server(sidecar));
+    if clients.any(|(container, sidecar)| container.has_kubeconfig(sidecar)) {
         return Err(AccountError::Unknown(format!(
             "{} logs in with a kubeconfig",
             workload.kind_and_name
@@ -122,6 +144,16 @@ fn resolve_service_account<'a>(
     let account = AccountPermissions::new(&installation.objects, account_name, workload.namespace);
     let Some((_, controller)) = workload.sidecars().find(|(_, sidecar)| sidecar.is_controller())
     else {
+        let flags: Vec<_> = workload
+            .sidecars()
+            .flat_map(|(_, sidecar)| node_flags_with_api_access(sidecar))
+            .collect();
+        if !flags.is_empty() && workload.lacks_token(&installation.objects) {
+            return Err(AccountError::Misconfigured(format!(
+                "automountServiceAccountToken is false, so {} cannot work",
+                flags.join(" and ")
+            )));
+        }
         if account.is_bound_in_cluster {
             return Ok(account);
         }
