@@ -99,7 +99,6 @@ spec:
       labels: {app: disk-example-org, component: controller}
     spec:
       serviceAccountName: disk-example-org-controller
-      # Some clusters, such as GKE, allow this class outside kube-system only with a ResourceQuota for it.
       priorityClassName: system-cluster-critical
       nodeSelector: {kubernetes.io/os: linux}
       topologySpreadConstraints:

@@ -13,8 +13,19 @@ spec:
   # Set this to true if the driver implements ControllerPublishVolume.
   attachRequired: false
   podInfoOnMount: false
-  # The kubelet gives a volume's files to the pod's fsGroup. Set this to None if the storage does not allow chown.
+  # The kubelet gives a volume's files to the pod's fsGroup. Set this to None if chown is forbidden or too slow.
   fsGroupPolicy: File
+---
+# This quota limits nothing. Without it, clusters such as GKE refuse these PriorityClasses outside kube-system.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: disk-example-org-critical-pods
+  namespace: disk-example-org
+spec:
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
 ---
 # This account has no permissions unless you apply node-rbac.yaml.
 apiVersion: v1
@@ -38,7 +49,10 @@ spec:
     spec:
       serviceAccountName: disk-example-org-node
       automountServiceAccountToken: false
-      # Some clusters, such as GKE, allow this class outside kube-system only with a ResourceQuota for it.
+      # If the kernel connects to the storage, as for NFS, SMB or Ceph, enable both lines. Otherwise the mounts hang
+      # when this pod is replaced. Each such driver needs its own port instead of 9808.
+      # hostNetwork: true
+      # dnsPolicy: ClusterFirstWithHostNet
       priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
       tolerations:

@@ -1,6 +1,6 @@
 # The optional RBAC permissions of the pods in daemonset.yaml. docs/guides/agent.md has the steps.
 #
-# RBAC cannot limit these rules to the pod's own node. Delete the group of a flag that you do not use.
+# RBAC cannot limit these rules to the pod's own node. Delete the rules for a flag that you do not use.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -102,7 +102,7 @@ class Reader(User):
     def __init__(self, driver):
         super().__init__(3)
         self.driver, self.array, self.directory = driver, scripted.DIR / driver, ARCHIVE
-        name, directory = follow(self, COPY.replace("disk.acme.io", driver) + "$ echo $NAME $PWD\n").split()
+        name, directory = follow(self, COPY.replace("disk.acme.io", driver) + "$ echo $NAME $PWD\n").split()[-2:]
         self.environment |= {"DRIVER": driver, "NAME": name}
         self.directory = ARCHIVE / directory
         self.nodes = (self.directory / "daemonset.yaml").read_text()

@@ -15,7 +15,8 @@ printf '%s|' "$@" >>calls
 case "$*" in
 $FAILING) exit "$CODE" ;;
 "get pods"*) echo "$PODS" ;;
-*volumeMounts*) echo "$MOUNTS" ;;
+*default-container*) echo "$CONTAINER" ;;
+*containers*"${CONTAINER:-[0]}"*volumeMounts*) echo "$MOUNTS" ;;
 *'"data")].persistentVolumeClaim'*) echo "$PVC" ;;
 *'"data")].ephemeral'*) echo "$EPHEMERAL" ;;
 *'"data")].csi'*) echo "$INLINE" ;;
@@ -61,8 +62,9 @@ def test_a_switched_workload_passes_and_the_test_file_is_deleted(check):
         {"PVC": "db-0-data", "PV": " disk.io"},
         {"EPHEMERAL": "{}", "PV": "disk.io "},
         {"INLINE": "disk.io"},
+        {"INLINE": "disk.io", "CONTAINER": "second"},
     ],
-    ids=["pvc", "in-tree", "ephemeral", "inline"],
+    ids=["pvc", "in-tree", "ephemeral", "inline", "default container"],
 )
 def test_only_a_problem_of_the_volumes_driver_fails_the_check(check, volume):
     mounts = "other /my\ndata /my data/\nkeys /my data/keys"

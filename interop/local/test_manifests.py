@@ -97,11 +97,12 @@ def guide_manifests(*edits):
     [
         [],
         [("attachRequired: false", "attachRequired: true")],
+        [("# hostNetwork", "hostNetwork"), ("# dnsPolicy", "dnsPolicy")],
         [("# - --", "- --"), ("Token: false", "Token: true")],
         [("# - --publish-identity", "- --publish-identity=false")],
         [("# - --publish-identity", "- --publish-identity\n            - --kubeconfig=/kubeconfig")],
     ],
-    ids=["plain", "attach", "token", "flag off", "kubeconfig"],
+    ids=["plain", "attach", "host network", "token", "flag off", "kubeconfig"],
 )
 def test_the_guides_manifests_get_no_finding_and_no_advice(ours, edits):
     passed, failed = results(verify(ours, "-", text=guide_manifests(*edits)))

@@ -25,13 +25,13 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
     Rule {
         id: "CSI-ID-300",
-        title: "Each sidecar that uses the API server has a token, and is bound to its ClusterRole",
+        title: "Pods that use the API server have a token, and a service account with a ClusterRole",
         severity: BREAKS,
         source: "Kubernetes, RBAC authorization and service account tokens",
         reason: "The controllers cannot use the API server, so PVCs stay Pending. \
             --publish-identity and --startup-taint have no effect.",
         fix: "Use the same name and namespace in the pod, the ServiceAccount and the subject of \
-            the ClusterRoleBinding. Let the pod mount its token.",
+            the ClusterRoleBinding. Set automountServiceAccountToken: true.",
         test: |installation, findings| {
             for workload in &installation.workloads {
                 if workload.sidecars().any(|(_, sidecar)| uses_api_server(sidecar)) {
