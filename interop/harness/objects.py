@@ -96,7 +96,8 @@ def wait_for_event(name: str, text: str) -> None:
 def revisions(objects: str, name: str) -> Iterator[Callable[[], list[dict]]]:
     """Collects all states of an object until the end of the `with` block."""
     file = cluster.WORK / f"revisions-{name}"
-    url = f"https://{cluster.ADDRESS}{objects}?watch=1&fieldSelector=metadata.name={name}"
+    # With an old etcd, a watch without a resource version fails unless an object of this kind changes within 3 s.
+    url = f"https://{cluster.ADDRESS}{objects}?watch=1&resourceVersion=0&fieldSelector=metadata.name={name}"
     headers = file.with_suffix(".headers")
     headers.write_text("")
     command = ["curl", "-sSkN", "-H", "Authorization: Bearer admin", "--dump-header", headers, url]
