@@ -198,7 +198,7 @@ async fn deletes_volume(flags: &str, situation: &str, policy: &str, is_running: 
 async fn the_provisioner_deletes_the_same_volumes_as_the_upstream_version_that_it_replaces() {
     // Whether the volume of a PV with the policy Delete is deleted with the defaults of v3.4 and of
     // v6.4: if the provisioner starts after the PVC's deletion, and if it already runs. The values
-    // follow from `shouldDelete` and `handleProtectionFinalizer` in upstream's library.
+    // were measured with both versions of csi-provisioner on Kubernetes 1.34.
     for (situation, v3_4, v6_4) in [
         ("provisioned", [true, true], [true, true]),
         ("provisioned, finalizer", [true, true], [true, true]),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use csi_controllers::Controller;
-use csi_identity::ControllerCapability;
+use csi_identity::{ControllerCapability, Readiness};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use tonic::Status;
@@ -560,4 +560,22 @@ async fn the_calls_for_a_new_size_and_class_arrive_together_under_a_rate_limit()
         let conditions = cluster.pvc(name)["status"]["conditions"].to_string();
         assert!(conditions.contains("Resizing") && conditions.contains("ModifyingVolume"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expansion_that_has_waited_for_a_modification_is_not_sent_if_the_gate_has_closed() {
+    let capabilities = [ControllerCapability::ExpandVolume, ControllerCapability::ModifyVolume];
+    let mut cluster = start_resizer_with_capabilities(&capabilities, "1Gi").await;
+    cluster.set_flags("--gate-on-readiness --probe-interval=1s");
+    cluster.api.hang_request("GET gold");
+    cluster.run_controllers();
+    cluster.let_controllers_react_to("persistentvolumeclaims").await;
+    let resources = json!({"requests": {"storage": "2Gi"}});
+    let patch = json!({"spec": {"volumeAttributesClassName": "gold", "resources": resources}});
+    cluster.api.patch("persistentvolumeclaims", "data", &patch);
+    eventually("the expansion waits", || cluster.pvc("data").to_string().contains("Resizing"))
+        .await;
+    cluster.driver.readiness.set("array", Readiness::waiting("no route to it"));
+    cluster.wait_for_event("VolumeResizeFailed", "the driver is not ready").await;
+    assert_eq!(cluster.driver.call_count("ControllerExpandVolume"), 0);
 }
