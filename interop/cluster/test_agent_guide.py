@@ -30,8 +30,8 @@ def test_two_drivers_work_side_by_side_and_survive_the_example(afterwards):
     # The second driver has the name that the files use as a placeholder.
     first, second = Reader("disk.acme.io"), Reader("disk.example.org")
     for reader in first, second:
-        afterwards.callback(reader.uninstall)
-        reader.install()
+        afterwards.callback(reader.remove)
+        reader.deploy()
     pods = [first.pods(), second.pods()]
 
     user = User(3)
@@ -53,7 +53,7 @@ def test_two_drivers_work_side_by_side_and_survive_the_example(afterwards):
 @pytest.mark.timeout(600)
 def test_after_the_upgrade_steps_only_the_new_controllers_lead(afterwards):
     reader = Reader("disk.acme.io")
-    afterwards.callback(reader.uninstall)
+    afterwards.callback(reader.remove)
     for file in "daemonset.yaml", "controller.yaml":
         old = cluster.output(["git", "show", f"c9ee000e:deploy/{file}"], cwd=ROOT)
         kubectl("apply -f -", input=reader.with_driver(old.replace("disk.example.org", reader.driver)))
@@ -64,7 +64,7 @@ def test_after_the_upgrade_steps_only_the_new_controllers_lead(afterwards):
     [steps] = blocks(GUIDES / "upgrade-from-development.md", "console")
     follow(reader, steps)
     assert not re.search("csi-controller|csi-driver|acme", kubectl("get pods,leases --namespace=kube-system"))
-    reader.install()
+    reader.deploy()
     assert kubectl("exec example -- cat /data/file") == "hello\n"
     follow(reader, DELETE)
     nothing_is_left()
@@ -127,7 +127,7 @@ class Reader(User):
         cluster.import_images(manifest)
         return manifest
 
-    def install(self):
+    def deploy(self):
         follow(self, VERIFY.replace("verify", "verify --strict"))
         follow(self, RUN_NODES)
         follow(self, RUN_CONTROLLERS)
@@ -145,7 +145,7 @@ class Reader(User):
         command = f"kubectl auth can-i {request} --as=system:serviceaccount:$NAME:$NAME-{account} 2>/dev/null || true"
         return {"yes": True, "no": False}[self.run(command).strip()]
 
-    def uninstall(self):
+    def remove(self):
         self.run("kubectl delete -f controller.yaml -f daemonset.yaml --cascade=foreground --timeout=90s")
         until("the kubelet forgets the driver", lambda: not is_registered(self.driver), 30)
 
