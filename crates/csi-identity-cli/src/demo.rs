@@ -122,7 +122,8 @@ async fn run_steps_with_driver(
         &capabilities::to_text(&client.capabilities().await?),
     )?;
 
-    printer.print_step("3. Is it ready? Not yet, and that is no error. The registration waits.")?;
+    printer
+        .print_step("3. Is it ready? Not yet, which is not an error. The registration waits.")?;
     printer.call_until("Probe", probe, "ready: false").await?;
     printer.call_until("reason", get_reason, &address.to_string()).await?;
 
