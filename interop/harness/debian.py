@@ -13,6 +13,7 @@ from harness.installation import install_once
 
 # What Debian's installer links to the directories of the same names in /usr
 MERGED_DIRECTORIES = ["bin", "lib", "sbin"]
+KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 
 @dataclass(frozen=True)
@@ -22,8 +23,11 @@ class Apt:
     options: Sequence[str] = ()
 
     @staticmethod
-    def for_empty_system(architecture: str, state: Path) -> "Apt":
-        """Downloads the lists of an architecture to `state`, and leaves this machine's lists as they are."""
+    def for_empty_system(architecture: str, state: Path, codename: str = "") -> "Apt":
+        """Downloads the lists of an architecture to `state`, and leaves this machine's lists as they are.
+
+        `codename` selects another Debian release than this machine's.
+        """
         (state / "lists/partial").mkdir(parents=True, exist_ok=True)
         (state / "status").touch()
         settings = {
@@ -33,6 +37,9 @@ class Apt:
             "Dir::State::status": state / "status",
             "Dir::Cache": state,
         }
+        if codename:
+            (state / "sources.list").write_text(sources_of(codename))
+            settings |= {"Dir::Etc::sourcelist": state / "sources.list", "Dir::Etc::sourceparts": "-"}
         apt = Apt([f"--option={name}={value}" for name, value in settings.items()])
         run("apt-get", *apt.options, "update", "-qq")
         return apt
@@ -72,6 +79,13 @@ class Apt:
 
         install_once(root, fill)
         return root
+
+
+def sources_of(codename: str) -> str:
+    """Returns a sources.list for a Debian release and its security updates, on the mirrors that this machine uses."""
+    own = run("apt-get", "indextargets", "--format=$(REPO_URI) $(CODENAME)", "Origin: Debian")
+    suites = sorted(set(re.findall(r"^(\S+) [a-z]+(-security)?$", own, re.MULTILINE)))
+    return "".join(f"deb [signed-by={KEYRING}] {mirror} {codename}{suffix} main\n" for mirror, suffix in suites)
 
 
 def run(*command: object, cwd: Path | None = None) -> str:
