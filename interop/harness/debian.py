@@ -41,7 +41,8 @@ class Apt:
             (state / "sources.list").write_text(sources_of(codename))
             settings |= {"Dir::Etc::sourcelist": state / "sources.list", "Dir::Etc::sourceparts": "-"}
         apt = Apt([f"--option={name}={value}" for name, value in settings.items()])
-        run("apt-get", *apt.options, "update", "-qq")
+        # apt fails instead of waiting if another run is updating the lists.
+        run("flock", state, "apt-get", *apt.options, "update", "-qq")
         return apt
 
     def search(self, pattern: str) -> list[str]:
