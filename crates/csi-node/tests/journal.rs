@@ -198,3 +198,36 @@ async fn the_replay_of_a_journal_costs_only_one_more_mount() {
     // One mount was before the crash, and one was for the pod.
     assert_eq!(node.sh("dumpe2fs -h image | sed -n 's/^Mount count: *//p'"), "3");
 }
+
+/// Creates a node whose ext4 has had an error while three files were on its orphan list. Two of them
+/// were deleted, and the file with the test data was being extended.
+async fn with_orphan_list() -> Node {
+    let node = Node::with_filled_disk("ext4").await;
+    node.stage().await.unwrap();
+    node.sh(&format!(
+        "exec 3>staging/a 4>staging/b; echo text >&3; rm staging/a staging/b
+        sync --file-system staging; {EXT4_ERROR_COMMAND}"
+    ));
+    node.unstage().await.unwrap();
+    node.sh("mount -o ro disk staging");
+    node.unstage().await.unwrap();
+    debugfs(&node, "set_inode_field file dtime @14");
+    assert!(node.sh("! e2fsck -n disk").contains("corrupted orphan linked list"));
+    node
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_orphan_list_is_cleaned_up_after_an_error_and_files_with_a_name_stay() {
+    let node = with_orphan_list().await;
+    node.assert_intact().await;
+    node.sh("e2fsck -f -n image");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn other_damage_beside_an_orphan_list_is_refused() {
+    let node = with_orphan_list().await;
+    debugfs(&node, "unlink file");
+    assert_fails(node.stage().await, Code::DataLoss, "Unattached inode");
+}

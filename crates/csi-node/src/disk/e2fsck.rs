@@ -23,7 +23,22 @@ const KEEP_ROOT_DIRECTORY: &str = "
 }
 ";
 
-/// Runs an `e2fsck` command, but does not let it create `lost+found`.
+/// The `e2fsck.conf` section that lets `e2fsck -p` clean up the orphan list, which holds the files
+/// that were deleted while open.
+///
+/// After any error, ext4 drops the head of that list, and leaves its links in the deletion times of
+/// the inodes. The repair changes only that field, and clears it if the file still has a link.
+const CLEAN_UP_ORPHAN_LIST: &str = "
+[problems]
+0x010036 = {
+    preen_ok = true
+}
+0x010037 = {
+    preen_ok = true
+}
+";
+
+/// Runs an `e2fsck` command that may clean up the orphan list, but may not create `lost+found`.
 ///
 /// `lost+found` needs a new block. If thin-provisioned storage has no free space, writing that
 /// block fails, but the directory entry that points to it is still written. That damages the
@@ -32,6 +47,7 @@ pub(super) fn run(e2fsck: &mut Command, idle_timeout: Duration) -> Result<Output
     let config_file = env::var_os(CONFIG_VARIABLE).unwrap_or_else(|| DEFAULT_CONFIG_FILE.into());
     let mut config = fs::read(config_file).unwrap_or_default();
     config.extend(KEEP_ROOT_DIRECTORY.as_bytes());
+    config.extend(CLEAN_UP_ORPHAN_LIST.as_bytes());
     e2fsck.env(CONFIG_VARIABLE, "/proc/self/fd/0");
     output_with_input(e2fsck, &config, ToolTimeout::Idle(idle_timeout))
 }
