@@ -4,6 +4,7 @@ mod e2fsck;
 pub(crate) mod file_system;
 pub(crate) mod format;
 pub(crate) mod journal;
+pub(crate) mod last_unmount;
 pub(crate) mod lost_disk;
 pub(crate) mod mounting;
 pub(crate) mod offline_resize;

@@ -48,6 +48,7 @@ mod storage;
 mod tool;
 mod volume;
 
+pub use disk::last_unmount::kernel_can_discard_journal;
 pub use disk::option_checks::{check_mount_options, try_mount_options};
 pub use disk::superblock::sector_size;
 pub use error::At;

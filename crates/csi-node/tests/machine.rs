@@ -2,6 +2,7 @@
 //! virtual machine, one at a time.
 
 mod ext4;
+mod full_storage;
 mod nfs;
 mod scsi;
 mod serial;
