@@ -1,8 +1,12 @@
 """Tests that changes which exist only in a volume's ext4 journal survive the next mount."""
 
 import os
-from contextlib import suppress
+import re
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +16,8 @@ from disks.host import ROOT
 from disks.linux import GIB, MIB
 from disks.node import overwrite
 from disks.waiting import soon
+
+IS_OLD_KERNEL = [int(number) for number in re.findall(r"\d+", os.uname().release)] < [5, 14]
 
 
 @pytest.fixture
@@ -26,14 +32,9 @@ def read_only(volume):
     return replace(volume, mount_options=("ro",))
 
 
-@pytest.mark.parametrize(
-    ("disk", "fs", "rescue"),
-    [("ext4", "ext4", "pod"), ("ext4", "xfs", "pod"), ("ext4", "ext4", "read-only"), ("xfs", "ext4", "larger clone")],
-    indirect=["disk"],
-)
-def test_all_synced_files_return_after_an_unmount_on_a_full_disk(node, disk, fs, rescue):
-    volume = node.create(size=GIB, fs=fs, thin=True)
-    root, synced = node.client.mount(volume).parent, {}
+def write_until_full(disk, root):
+    """Writes files to a thin volume until its disk is full, and returns the content of each synced file."""
+    synced = {}
     disk.occupy("foreign", 12 * MIB)
     with suppress(OSError):
         for name in map(str, range(100)):
@@ -44,6 +45,23 @@ def test_all_synced_files_return_after_an_unmount_on_a_full_disk(node, disk, fs,
                 os.fsync(file.fileno())
             synced[name] = data
     assert 0 < len(synced) < 100
+    return synced
+
+
+def assert_mounts_with(node, volume, synced):
+    assert soon(lambda: not node.refusal(volume)), node.refusal(volume)
+    root = node.client.target_path(volume)
+    assert [name for name, data in synced.items() if (root / name).read_bytes() != data] == []
+
+
+@pytest.mark.parametrize(
+    ("disk", "fs", "rescue"),
+    [("ext4", "ext4", "pod"), ("ext4", "xfs", "pod"), ("ext4", "ext4", "read-only"), ("xfs", "ext4", "larger clone")],
+    indirect=["disk"],
+)
+def test_all_synced_files_return_after_an_unmount_on_a_full_disk(node, disk, fs, rescue):
+    volume = node.create(size=GIB, fs=fs, thin=True)
+    synced = write_until_full(disk, node.client.mount(volume).parent)
     node.client.unmount(volume)
     for attempt in (read_only(volume), volume):
         refusal = node.refusal(attempt)
@@ -55,9 +73,68 @@ def test_all_synced_files_return_after_an_unmount_on_a_full_disk(node, disk, fs,
     elif rescue == "larger clone":
         volume = node.volume(size=2 * GIB, thin=True, source=volume)
         assert soon(lambda: code(node.client.create, volume) == "OK")
-    assert soon(lambda: not node.refusal(volume)), node.refusal(volume)
-    root = node.client.target_path(volume)
-    assert [name for name, data in synced.items() if (root / name).read_bytes() != data] == []
+    assert_mounts_with(node, volume, synced)
+
+
+@pytest.mark.parametrize("deleted_open_files", [0, 2])
+def test_old_and_new_files_return_if_the_pod_has_run_on_with_a_full_disk(node, disk, deleted_open_files):
+    volume = node.write(node.create(size=GIB, thin=True), "old")
+    root = node.client.mount(volume).parent
+    with ExitStack() as files:
+        for _ in range(deleted_open_files):
+            files.enter_context(tempfile.TemporaryFile(dir=root, buffering=0)).write(b"x" * 8192)
+        linux.sync(root)
+        synced = write_until_full(disk, root)
+        # The kernel would write the metadata after 30 s.
+        linux.run("sh", "-c", 'sync --file-system "$0" || true', root)
+    node.client.unmount(volume)
+    (disk.path / "spare-space").unlink()
+    assert_mounts_with(node, volume, synced | {"data": b"old"})
+
+
+@pytest.mark.skipif(not IS_OLD_KERNEL, reason="the driver makes these calls only before Linux 5.14")
+@pytest.mark.parametrize("call", ["syncfs", "fremovexattr"])
+def test_a_kill_before_an_unmount_on_a_full_disk_keeps_the_journal(node, disk, call):
+    volume = node.create(size=GIB, thin=True)
+    synced = write_until_full(disk, node.client.mount(volume).parent)
+    node.stop()
+    node.start(["strace", "-f", "-qq", f"--trace={call}", f"--inject={call}:signal=KILL"])
+    assert code(node.client.unmount, volume) == "UNAVAILABLE"
+    assert soon(lambda: not node.is_running())
+    node.start()
+    node.client.unmount(volume)
+    (disk.path / "foreign").unlink()
+    assert_mounts_with(node, volume, synced)
+
+
+def test_an_unmount_on_a_hanging_disk_blocks_no_other_volume(node):
+    node.pools |= {"default": "mnt/disk", "other": "mnt/other"}
+    disk, _ = node.add_disk("mnt/disk"), node.add_disk("mnt/other")
+    node.start()
+    node.wait_until_all_are_ready()
+    volume, other = node.create(thin=True), node.create("other")
+    file = node.client.mount(volume)
+    file.write_text("text")
+    device = file.stat().st_dev
+    requests = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/inflight")
+    with ThreadPoolExecutor() as threads:
+        linux.run("fsfreeze", "--freeze", disk.path)
+        try:
+            unmount = threads.submit(code, node.client.unmount, volume)
+            assert soon(lambda: requests.read_text().split() != ["0", "0"])
+            assert node.read(node.write(other, "other")) == "other"
+            assert not unmount.done()
+        finally:
+            linux.thaw(disk.path)
+    assert_mounts_with(node, volume, {"data": b"text"})
+
+
+def test_only_a_thin_ext4_volume_on_an_old_kernel_gets_a_warning(node, disk):
+    volumes = [node.create(thin=True), node.create(), node.create(size=GIB, fs="xfs", thin=True)]
+    for volume in volumes:
+        node.write(volume, "text")
+    warnings = re.findall("WARN.*use XFS for thin volumes.*", node.log.read_text())
+    assert [volumes[0].id in line for line in warnings] == [True] * IS_OLD_KERNEL
 
 
 @pytest.mark.parametrize("situation", ["power cut", "failed unmount", "failed unmount before Linux 5.2"])

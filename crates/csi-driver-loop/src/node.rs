@@ -3,7 +3,7 @@
 
 use csi_identity::Fault;
 use csi_identity::proto::csi::v1::CapacityRange;
-use csi_node::{Disk, Source, Storage, Volume, sector_size};
+use csi_node::{Disk, Source, Storage, Volume, kernel_can_discard_journal, sector_size};
 use tonic::Status;
 
 use crate::Driver;
@@ -67,6 +67,13 @@ impl Storage for Driver {
         let source = Source::from(disk.serial(serial).local());
         if !image.metadata.thin {
             return Ok(source);
+        }
+        if image.metadata.fs == Some(FsType::Ext4) && kernel_can_discard_journal() {
+            tracing::warn!(
+                volume = volume.id,
+                "before Linux 5.14, a thin ext4 volume can lose synced files if its disk fills up; \
+                 use XFS for thin volumes"
+            );
         }
         let source = source.options(["discard"]);
         match pool.advice_for_full_disk() {

@@ -203,6 +203,13 @@ impl OpenPool {
         pool.recover_devices(observed, has_legacy_freeze)?;
         pool.adopt_disk(observed)?;
         ledgers.clear_closed_pool_need(&pool.name);
+        if mount.fs_type == "btrfs" {
+            tracing::warn!(
+                pool = pool.name,
+                "kernel bugs can lose data in a Btrfs pool; move the pool to XFS or ext4, as \
+                 \"Limits\" in the driver's README describes"
+            );
+        }
         Ok(pool)
     }
 

@@ -39,6 +39,7 @@ storageClass:
   fsType: ext4
   # Allocate disk space only when a pod writes. The total size of the volumes can then exceed the disk, and pods can
   # fill the disk despite keepFree. Use this only for a pool that is not on the kubelet's disk.
+  # Before Linux 5.14, also set fsType to xfs, because ext4 can lose synced files on a full disk.
   thin: false
   reclaimPolicy: Delete
   mountOptions: []
@@ -51,7 +52,7 @@ storageClass:
 #
 #   storageClasses:
 #     fast: {pool: fast, fsType: xfs, mountOptions: [noatime]}
-#     scratch: {pool: slow, thin: true}
+#     scratch: {pool: slow, thin: true, fsType: xfs}
 storageClasses: {}
 
 # Snapshots need the CRDs and the snapshot-controller of external-snapshotter. If the CRDs are missing, the chart
