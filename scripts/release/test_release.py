@@ -325,7 +325,12 @@ class Release(unittest.TestCase):
                 other: {image: {repository: example.org/other, tag: 1.2.3}}
                 other = "1.2.3"
                 example.org/other:1.2.3 registry.k8s.io/csi-resizer:v1.2.3 11.2.3 1.2.30 1.2.3.4
-                ```""",
+                $ docker run csi-identity:NOW --new  # since 1.2.3
+                ```
+                Images before `1.2.3` print `expected version 1.2.3 or later`.""",
+            "deploy/templates/old.yaml": """
+                {{- if semverCompare ">=1.2.3" .tag }}{{ fail "images before 1.2.3 lack this" }}{{ end }}
+                image: csi-identity:NOW # new in 1.2.3""",
             "deploy/example.yaml": "# Since 1.2.3\nimage: csi-identity:NOW\ntag: NOW\nappVersion: NOW\n",
             "docs/guides/upgrade.md": "`csi-identity:1.2.3`",
             "CHANGELOG.md": "`csi-identity:1.2.3`",
@@ -352,6 +357,14 @@ class Release(unittest.TestCase):
             for name, text in pages.items():
                 expected = re.sub(rf"(?<![\d.]){re.escape(current)}(?!\d)", version, text)
                 self.assertEqual((self.root / name).read_text(), expected, name)
+
+    def test_set_version_changes_only_the_two_versions_of_our_chart(self) -> None:
+        current = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+        shutil.copytree(ROOT / "deploy/charts", self.root / "deploy/charts", dirs_exist_ok=True)
+        self.shell(f"git add . && sed -i 's/, version = .1.//; s/1.2.3/{current}/' Cargo.toml */Cargo.toml")
+        self.shell("scripts/release/run set-version 7.0.0-rc.1")
+        added = re.findall(r"(?m)^\+(?!\+)(.*)", self.shell("git diff --no-color deploy/charts"))
+        self.assertEqual(added, ["version: 7.0.0-rc.1", "appVersion: 7.0.0-rc.1"])
 
     def release(self, step: str, error: str = "", **variables: str) -> str:
         """Runs a step, which has to fail if there is an `error`. Returns its calls of the stand-ins."""

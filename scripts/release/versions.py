@@ -1,15 +1,19 @@
 """Replaces the version of the current release in a page or a manifest.
 
-Readers copy commands and values, so code has to name the current release. Sentences and comments such as "measured
-with 1.2.3" describe the past, and stay.
+Readers copy commands and values, so code has to name the current release. A version changes only where it is the value
+of something of ours. Any other mention, such as "before 1.2.3" in a sentence, comment or message, describes the past.
 """
 
 import re
 
 # The name in NAME:1.2.3, NAME@1.2.3, NAME==1.2.3, NAME = "1.2.3" and {repository: NAME, tag: 1.2.3}
-OWNER = re.compile(r"""([\w$-]+)(?:[:@]|==| = "| = \{ *version = "|, tag: ["']?)v?$""")
+OWNER = re.compile(r"""([\w$-]+)(?:[:@]|==| = "| = \{ *version = "|, tag: ["']?)$""")
 # Our images and crates, a shell variable, and the keys that only say that a version follows
 OUR_NAME = re.compile(r"csi-.*|livenessprobe|grpc-socket|\$.*|version|tag")
+# What else precedes our version: a YAML key, a flag or shell variable, or the name of an archive
+OUR_PREFIX = re.compile(r"""(?:^\s*(?:version|appVersion|tag): ["']?|--version[ =]|\bVERSION=|\bcsi-[a-z-]+-)$""")
+# What precedes our Git tag. Any other version with a "v" belongs to a Go module or an upstream sidecar.
+OUR_TAG = re.compile(r"csi-identity/csi-identity\S*(?:/| --tag )v$")
 # Inline code, and the target of a link
 CODE_IN_PROSE = re.compile(r"(`[^`]*`|\]\([^)]*\))")
 
@@ -40,15 +44,12 @@ def replace_in_manifest(text: str, old: str, new: str) -> str:
 
 
 def replace_in_code(code: str, old: str, new: str) -> str:
-    """Replaces the version in one line, unless it belongs to another project."""
+    """Replaces the version in one line, where it selects a release of this project."""
 
     def replacement(match: re.Match[str]) -> str:
         before = code[: match.start()]
-        if (owner := OWNER.search(before)) and not OUR_NAME.fullmatch(owner[1]):
-            return old
-        # Go modules and the upstream sidecars have a "v". We have it only in Git tags.
-        if before.endswith("v") and "csi-identity/csi-identity" not in code:
-            return old
-        return new
+        if owner := OWNER.search(before):
+            return new if OUR_NAME.fullmatch(owner[1]) else old
+        return new if OUR_PREFIX.search(before) or OUR_TAG.search(before) else old
 
     return pattern(old).sub(replacement, code)
