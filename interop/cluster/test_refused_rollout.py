@@ -6,7 +6,7 @@ import time
 import pytest
 
 from harness import cluster
-from harness.cluster import WORK, api, kubectl, shell
+from harness.cluster import api, kubectl
 from harness.machines import MACHINES
 from harness.nodes import NODES, until
 from harness.objects import PODS, registered
@@ -56,10 +56,8 @@ def test_a_refused_update_reaches_no_more_nodes_than_with_the_upstream_registrar
 def import_images(images):
     for image in images:
         cluster.import_image(image)
-    names = " ".join(f"docker.io/library/{image}" for image in images)
-    for machine in MACHINES:
-        first, own = (f"ctr --address {it}/containerd.sock --namespace k8s.io images" for it in (WORK, machine.folder))
-        shell(f"{first} export - {names} | {own} import -")
+        for machine in MACHINES:
+            cluster.load_image(image, machine.folder)
 
 
 def nodes_reached(registrar):

@@ -388,9 +388,19 @@ def import_image(
         Path(folder, "config.json").write_text(json.dumps(config))
         manifest = [{"Config": "config.json", "RepoTags": [name if tag else f"{name}:latest"], "Layers": ["layer.tar"]}]
         Path(folder, "manifest.json").write_text(json.dumps(manifest))
-        shell(f"tar --directory {folder} --create --file {folder}/image.tar config.json layer.tar manifest.json")
-        shell(f"ctr --address {WORK}/containerd.sock --namespace k8s.io images import {folder}/image.tar")
+        shell(f"tar --directory {folder} --create --file {image_archive(name)} config.json layer.tar manifest.json")
+    load_image(name, WORK)
     images[name] = (programs, command, built, files)
+
+
+def load_image(name: str, node_directory: Path) -> None:
+    """Gives a node's containerd an image that `import_image` has made."""
+    shell(f"ctr --address {node_directory}/containerd.sock --namespace k8s.io images import {image_archive(name)}")
+
+
+def image_archive(name: str) -> Path:
+    """Returns the archive of an image. It stays for other nodes, because an export of containerd 2 can be cut short."""
+    return WORK / f"image-{hashlib.sha256(name.encode()).hexdigest()}.tar"
 
 
 def mounts() -> list[str]:

@@ -51,8 +51,8 @@ class Machine:
         }.items():
             (self.folder / name).write_text(text)
         self.start_containerd()
-        first, own = (f"ctr --address {it}/containerd.sock --namespace k8s.io images" for it in (WORK, self.folder))
-        shell(f"{first} export - {' '.join(images)} | {own} import -")
+        for image in images:
+            cluster.load_image(image, self.folder)
         self.start_kubelet()
 
     def is_installed(self) -> bool:
