@@ -123,6 +123,8 @@ jobs:
   # After the rest, because a published crate cannot be replaced
   crates:
     needs: publish
+    # This environment has the token, and admits only the tags v*.
+    environment: crates-io
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:

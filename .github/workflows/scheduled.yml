@@ -46,3 +46,13 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
       - run: scripts/runner kernel 6.12
+
+  # .ci/scheduled skips these tests on Ubuntu.
+  disks:
+    name: Full disks on Linux 6.1
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with: {persist-credentials: false}
+      - run: scripts/runner kernel 6.1 --disks --release --timeout 5400 -- disks/test_journal.py disks/test_space.py
