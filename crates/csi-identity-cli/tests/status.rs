@@ -1259,3 +1259,26 @@ fn status_command_escapes_control_characters_that_come_from_kubernetes_objects()
         );
     }
 }
+
+#[test]
+fn status_command_says_that_an_http_server_that_returns_401_got_no_credentials() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            https::serve_plain_request(stream, |_| "HTTP/1.0 401 Unauthorized\r\n\r\n".to_owned());
+        }
+    });
+    let kubeconfig = json!({
+        "current-context": "a",
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "users": [{"name": "a", "user": {"token": "fresh"}}],
+        "clusters": [{"name": "a", "cluster": https::cluster_at(&url)}],
+    });
+    let directory = temp_dir();
+    let file = directory.path().join("kubeconfig");
+    fs::write(&file, kubeconfig.to_string()).unwrap();
+    let output = CliProcess::start_with("status", |command| command.env("KUBECONFIG", file)).wait();
+    output.assert_exit(2, &["no credentials were sent", "use https://", "kubectl proxy"]);
+    assert!(!output.stderr.contains("log in again"), "{}", output.stderr);
+}

@@ -40,6 +40,7 @@ pub use self::command_login::read_with_login;
 use self::concurrency_limit::ConcurrencyLimiter;
 use self::credentials::CredentialsProvider;
 pub use self::error::ConnectError;
+pub(crate) use self::error_response::NoCredentialsSent;
 pub use self::kubeconfig::find_cluster;
 pub(crate) use self::limited_body::is_response_too_large;
 pub(crate) use self::priority_mutex::{PriorityGuard, PriorityMutex};

@@ -27,6 +27,7 @@ use serde_json::value::RawValue;
 use tokio::time::timeout;
 use tower::BoxError;
 
+use crate::api::client::NoCredentialsSent;
 use crate::api::error::format_with_causes;
 use crate::api::missing_api::is_missing_api;
 
@@ -451,6 +452,9 @@ impl ClusterReader {
             }
             StatusCode::FORBIDDEN => Ok(PageResponse::Refused(ListAccess::Forbidden)),
             StatusCode::UNAUTHORIZED => {
+                if let Some(&cause) = head.extensions.get::<NoCredentialsSent>() {
+                    return Err(cause.into());
+                }
                 Err("the credentials were refused; log in again, or run a \
                  kubectl command first, which renews an expired OIDC token"
                     .into())

@@ -7,7 +7,7 @@
 
 use http::StatusCode;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::api::missing_api;
 
@@ -27,6 +27,25 @@ pub(super) enum ErrorResponse {
     /// The HTTP error response is misleading or unclear, like a proxy's error page, and is replaced
     /// by this status code and this body.
     Replaced(StatusCode, String),
+}
+
+/// The cause of HTTP 401 from an `http://` server. The client adds this value to the extensions of
+/// that response.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error(
+    "no credentials were sent, because the server's URL starts with http://; use https://, or \
+     `kubectl proxy` with a valid login"
+)]
+pub(crate) struct NoCredentialsSent;
+
+impl NoCredentialsSent {
+    /// Returns a Status for the server's response, which itself says only "Unauthorized".
+    pub(super) fn to_response(self) -> ErrorResponse {
+        let code = StatusCode::UNAUTHORIZED;
+        let mut status = failure_status(code, &self.to_string());
+        status["reason"] = "Unauthorized".into();
+        ErrorResponse::Replaced(code, status.to_string())
+    }
 }
 
 /// The fields of a Kubernetes Status object that show whether the API server has sent it.
@@ -69,15 +88,18 @@ impl ErrorResponse {
         let sender = if is_misleading { "a proxy or gateway" } else { "the server" };
         let message = format!("{sender} has returned HTTP {code}");
         let code = if is_misleading { StatusCode::BAD_GATEWAY } else { code };
-        let status = json!({
-            "kind": "Status",
-            "apiVersion": "v1",
-            "status": "Failure",
-            "code": code.as_u16(),
-            "message": message,
-        });
-        Self::Replaced(code, status.to_string())
+        Self::Replaced(code, failure_status(code, &message).to_string())
     }
+}
+
+fn failure_status(code: StatusCode, message: &str) -> Value {
+    json!({
+        "kind": "Status",
+        "apiVersion": "v1",
+        "status": "Failure",
+        "code": code.as_u16(),
+        "message": message,
+    })
 }
 
 /// Whether the object name in a 404 response is a segment of the request's path. If so, the

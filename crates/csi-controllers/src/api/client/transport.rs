@@ -31,7 +31,7 @@ use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceExt, service_fn};
 
 use super::error::ConnectError;
-use super::error_response::ErrorResponse;
+use super::error_response::{ErrorResponse, NoCredentialsSent};
 use super::limited_body::{IdleTimeout, LimitedBody};
 use super::proxy::ApiServerProxy;
 use super::stream::{Stream, boxed};
@@ -189,9 +189,14 @@ impl HttpTransport {
         let prefix = self.server.config.cluster_url.path().trim_end_matches('/');
         let path = uri.path().strip_prefix(prefix).unwrap_or(uri.path());
         let mut body = response.body_mut().read_to_end().await?;
-        if let ErrorResponse::Replaced(code, text) =
+        let is_plain_http = self.server.config.cluster_url.scheme() == Some(&Scheme::HTTP);
+        let error = if is_plain_http && response.status() == StatusCode::UNAUTHORIZED {
+            response.extensions_mut().insert(NoCredentialsSent);
+            NoCredentialsSent.to_response()
+        } else {
             ErrorResponse::classify(response.status(), path, &body)
-        {
+        };
+        if let ErrorResponse::Replaced(code, text) = error {
             *response.status_mut() = code;
             body = text.into_bytes();
             response.headers_mut().remove(CONTENT_LENGTH);
