@@ -200,6 +200,9 @@ pub struct Driver {
     pub workload_failures: Vec<WorkloadFailure>,
     /// The reference of the `csi-identity` container image, if the driver's pods run that image.
     pub image: Option<String>,
+    /// The namespace of the driver's node pods. It is not serialized.
+    #[serde(skip)]
+    pub node_namespace: Option<String>,
     /// The names of the StorageClasses whose provisioner is this driver.
     pub storage_classes: Vec<String>,
     /// The state of leader election, with one entry for each controller that has a Lease.
@@ -414,6 +417,7 @@ impl ClusterState {
             updating_daemon_set,
             workload_failures,
             image: installation.csi_identity_image(),
+            node_namespace: installation.node_namespace(),
             storage_classes,
             leaders,
             outages,

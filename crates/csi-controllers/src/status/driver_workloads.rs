@@ -189,6 +189,13 @@ impl DriverInstallation<'_> {
         Ok(None)
     }
 
+    /// Returns the namespace in which a DaemonSet of the driver has pods.
+    pub(super) fn node_namespace(&self) -> Option<String> {
+        let mut daemon_sets = self.workloads.iter().filter(|workload| workload.kind == "DaemonSet");
+        let running = daemon_sets.find(|workload| workload.counts.existing > 0)?;
+        Some(running.metadata.namespace.clone())
+    }
+
     /// Returns the `csi-identity` container image if a workload of the driver runs that image and
     /// all its pods are ready.
     ///

@@ -133,9 +133,12 @@ fn write_debug_command(
     let node = node_to_examine(driver).unwrap_or("NODE");
     let name = &driver.name;
     let image = driver.image.as_deref().filter(|image| is_shell_safe(image)).unwrap_or("IMAGE");
+    // Pod Security may refuse a privileged pod in any other namespace.
+    let namespace =
+        driver.node_namespace.as_ref().map(|name| format!(" -n {name}")).unwrap_or_default();
     let command = format!(
-        "kubectl{kubectl_flags} debug node/{node} -it --profile=sysadmin --image={image} \
-         --arguments-only -- doctor {name}"
+        "kubectl{kubectl_flags} debug node/{node}{namespace} -it --profile=sysadmin \
+         --image={image} --arguments-only -- doctor {name}"
     );
     let hint =
         if image == "IMAGE" { ", with your own build of the image csi-identity" } else { "" };
