@@ -14,6 +14,7 @@ spec:
   attachRequired: false
   podInfoOnMount: false
   # The kubelet gives a volume's files to the pod's fsGroup. Set this to None if chown is forbidden or too slow.
+  # Delete this line if pods with different fsGroups share a volume, because each new pod would take its files over.
   fsGroupPolicy: File
 ---
 # This quota limits nothing. Without it, clusters such as GKE refuse these PriorityClasses outside kube-system.
@@ -50,7 +51,8 @@ spec:
       serviceAccountName: disk-example-org-node
       automountServiceAccountToken: false
       # If the kernel connects to the storage, as for NFS, SMB or Ceph, enable both lines. Otherwise the mounts hang
-      # when this pod is replaced. Each such driver needs its own port instead of 9808.
+      # when this pod is replaced. This pod then evicts a pod of lower priority that has the host's port 21808, so
+      # choose a free port in the first step of the guide.
       # hostNetwork: true
       # dnsPolicy: ClusterFirstWithHostNet
       priorityClassName: system-node-critical
@@ -77,13 +79,17 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          # The agent serves this probe. That works because the containers of a pod share one IP address.
+          # The agent serves these probes. That works because the containers of a pod share one IP address.
           # /livez fails if the driver's Probe hangs. If Probe calls the storage backend, an outage can restart the
           # driver on every node. For such a driver, see docs/guides/readiness.md#health-endpoints.
-          livenessProbe:
-            httpGet: {path: /livez, port: 9808}
-            initialDelaySeconds: 5
+          startupProbe:
+            httpGet: {path: /livez, port: 21808}
+            periodSeconds: 2
+            failureThreshold: 150
             timeoutSeconds: 5 # longer than the agent's --probe-timeout
+          livenessProbe:
+            httpGet: {path: /livez, port: 21808}
+            timeoutSeconds: 5
           resources:
             requests: {cpu: 5m, memory: 8Mi}
             limits: {memory: 32Mi}
@@ -100,8 +106,8 @@ spec:
             - --endpoint=/csi/csi.sock
             # The same socket, as the kubelet sees it
             - --kubelet-registration-path=/var/lib/kubelet/plugins/disk.example.org/csi.sock
-            - --http-endpoint=:9808
-            # These flags need node-rbac.yaml, and automountServiceAccountToken: true above.
+            - --http-endpoint=:21808
+            # These flags need their rules in node-rbac.yaml, and automountServiceAccountToken: true above.
             # - --publish-identity
             # - --startup-taint=disk.example.org/not-ready
           env:
@@ -110,7 +116,7 @@ spec:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports:
-            - {name: http, containerPort: 9808}
+            - {name: http, containerPort: 21808}
           # An update stops at the first node where the driver is not registered.
           readinessProbe:
             httpGet: {path: /registrationz, port: http}

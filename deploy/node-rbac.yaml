@@ -1,6 +1,6 @@
 # The optional RBAC permissions of the pods in daemonset.yaml. docs/guides/agent.md has the steps.
 #
-# RBAC cannot limit these rules to the pod's own node. Delete the rules for a flag that you do not use.
+# RBAC cannot limit these rules to the pod's own node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -9,9 +9,9 @@ rules:
   # --publish-identity
   - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [get, list, watch, patch]}
 
-  # --startup-taint
-  - {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch]}
-  - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [get]}
+  # Enable this rule only for --startup-taint, because it lets the pods change every Node. Of the rule above, that flag
+  # needs only get.
+  # - {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

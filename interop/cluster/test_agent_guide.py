@@ -14,9 +14,25 @@ from harness.pages import ROOT, blocks
 from harness.switching import User
 
 GUIDES = ROOT / "docs/guides"
-[COPY, VERIFY, RUN_NODES, PUBLISH, RUN_CONTROLLERS, CREATE, EXPAND, DELETE] = blocks(GUIDES / "agent.md", "console")
+STEPS = blocks(GUIDES / "agent.md", "console")
+[COPY, VERIFY, RUN_NODES, PUBLISH, RUN_CONTROLLERS, CREATE, EXPAND, DELETE, REMOVE] = STEPS
 [MOUNTS, VOLUME] = blocks(GUIDES / "agent.md", "yaml")
 ARCHIVE = WORK / "archive"
+# Another driver's pod with the usual port of livenessprobe, and without a PriorityClass
+NEIGHBOUR = """
+apiVersion: v1
+kind: Pod
+metadata: {name: neighbour}
+spec:
+  hostNetwork: true
+  terminationGracePeriodSeconds: 1
+  containers:
+    - name: main
+      image: busybox:1.37
+      command: [httpd, -f, -p, "9808"]
+      ports: [{containerPort: 9808}]
+      readinessProbe: {tcpSocket: {port: 9808}, periodSeconds: 1}
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -51,6 +67,30 @@ def test_two_drivers_work_side_by_side_and_survive_the_example(afterwards):
 
 
 @pytest.mark.timeout(600)
+def test_drivers_with_host_network_evict_nobody_and_a_slow_driver_registers(afterwards):
+    cluster.import_images(NEIGHBOUR)
+    kubectl("apply -f -", input=NEIGHBOUR)
+    kubectl("wait --for=condition=Ready pod/neighbour --timeout=60s")
+    fast, slow = Reader("fast.acme.io"), Reader("slow.acme.io", port=21809)
+    for reader, delay in (fast, 0), (slow, 45):
+        afterwards.callback(reader.remove)
+        nodes = reader.with_driver(re.sub("# (hostNetwork|dnsPolicy)", r"\1", reader.nodes))
+        image, start = f"example.org/scripted-driver:{delay}s", f'sleep {delay}; exec scripted-driver "$@"'
+        cluster.import_image(image, ["busybox", "scripted-driver"], ["sh", "-c", start, "sh"])
+        (reader.directory / "daemonset.yaml").write_text(nodes.replace("example.org/scripted-driver:1", image))
+        reader.deploy()
+
+    assert is_registered(fast.driver) and is_registered(slow.driver)
+    pods = [api("/api/v1/namespaces/default/pods/neighbour")]
+    pods += api("/api/v1/pods?labelSelector=component%3Dnode")["items"]
+    assert len(pods) == 3
+    for pod in pods:
+        assert pod["spec"]["hostNetwork"] and "deletionTimestamp" not in pod["metadata"]
+        assert {(state["ready"], state["restartCount"]) for state in pod["status"]["containerStatuses"]} == {(True, 0)}
+    assert f"debug node/{NODE} -n fast-acme-io " in fast.run("csi-identity status $DRIVER")
+
+
+@pytest.mark.timeout(600)
 def test_after_the_upgrade_steps_only_the_new_controllers_lead(afterwards):
     reader = Reader("disk.acme.io")
     afterwards.callback(reader.remove)
@@ -71,10 +111,17 @@ def test_after_the_upgrade_steps_only_the_new_controllers_lead(afterwards):
 
 
 def publish_version_and_remove_taint(reader):
+    nodes = reader.nodes.replace("# - --publish", "- --publish").replace("Token: false", "Token: true")
+    (reader.directory / "daemonset.yaml").write_text(reader.with_driver(nodes))
+    follow(reader, PUBLISH)
+    follow(reader, RUN_NODES)
+    status.wait_for_state(reader.driver, "ready")
+    assert not reader.may("node", "patch nodes")
+
     taint = f"{reader.driver}/not-ready"
     kubectl(f"taint node {NODE} {taint}:NoSchedule")
-    nodes = reader.nodes.replace("# - --", "- --").replace("Token: false", "Token: true")
-    (reader.directory / "daemonset.yaml").write_text(reader.with_driver(nodes))
+    (reader.directory / "daemonset.yaml").write_text(reader.with_driver(nodes.replace("# - --", "- --")))
+    reader.run("sed -i 's/# - /- /' node-rbac.yaml")
     reader.run("csi-identity verify --strict --manifests .")
     follow(reader, PUBLISH)
     until("the taint is removed", lambda: taint not in kubectl(f"get node {NODE} -o jsonpath={{.spec.taints}}"), 90)
@@ -99,10 +146,11 @@ def use_a_volume(reader):
 class Reader(User):
     """Has prepared the manifests for the scripted driver. A directory of the node acts as its storage array."""
 
-    def __init__(self, driver):
+    def __init__(self, driver, port=None):
         super().__init__(3)
         self.driver, self.array, self.directory = driver, scripted.DIR / driver, ARCHIVE
-        name, directory = follow(self, COPY.replace("disk.acme.io", driver) + "$ echo $NAME $PWD\n").split()[-2:]
+        copy = re.sub(r"PORT=\d+", f"PORT={port}", COPY) if port else COPY
+        name, directory = follow(self, copy.replace("disk.acme.io", driver) + "$ echo $NAME $PWD\n").split()[-2:]
         self.environment |= {"DRIVER": driver, "NAME": name}
         self.directory = ARCHIVE / directory
         self.nodes = (self.directory / "daemonset.yaml").read_text()
@@ -146,8 +194,9 @@ class Reader(User):
         return {"yes": True, "no": False}[self.run(command).strip()]
 
     def remove(self):
-        self.run("kubectl delete -f controller.yaml -f daemonset.yaml --cascade=foreground --timeout=90s")
+        follow(self, REMOVE)
         until("the kubelet forgets the driver", lambda: not is_registered(self.driver), 30)
+        assert status.PREFIX + self.driver not in kubectl(f"get csinode {NODE} -o jsonpath={{.metadata.annotations}}")
 
 
 def follow(user, block):

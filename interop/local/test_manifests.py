@@ -98,20 +98,53 @@ def guide_manifests(*edits):
         [],
         [("attachRequired: false", "attachRequired: true")],
         [("# hostNetwork", "hostNetwork"), ("# dnsPolicy", "dnsPolicy")],
-        [("# - --", "- --"), ("Token: false", "Token: true")],
+        [("# - ", "- "), ("Token: false", "Token: true")],
+        [("# - --publish", "- --publish"), ("Token: false", "Token: true")],
+        [("21808", "21809")],
+        [("port: 21808", "port: 8080"), ("- serve", "- serve\n            - --http-endpoint=:8080")],
         [("# - --publish-identity", "- --publish-identity=false")],
         [("# - --publish-identity", "- --publish-identity\n            - --kubeconfig=/kubeconfig")],
     ],
-    ids=["plain", "attach", "host network", "token", "flag off", "kubeconfig"],
+    ids=["plain", "attach", "host network", "token", "version", "port", "own flag", "flag off", "kubeconfig"],
 )
 def test_the_guides_manifests_get_no_finding_and_no_advice(ours, edits):
     passed, failed = results(verify(ours, "-", text=guide_manifests(*edits)))
     assert not failed and "CSI-ID-335" in passed
 
 
+@pytest.mark.parametrize("image", ["csi-identity:dev", "example.org/driver:1"])
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("=:21808", "=:21809", "livenessProbe uses port 21808, but the agent listens on port 21809"),
+        ("=:9808", "=:9809", "livenessProbe uses port 9808, but the agent listens on port 9809"),
+        ("21808}\n            period", "9808}\n            period", "startupProbe uses port 9808"),
+    ],
+)
+def test_a_probe_that_misses_the_agents_port_is_reported(ours, image, old, new, message):
+    driver = "name: driver\n          image: "
+    edits = (old, new), (f"{driver}csi-identity:dev", driver + image)
+    _, failed = results(verify(ours, "-", text=guide_manifests(*edits)))
+    assert list(failed) == ["CSI-ID-323"] and message in failed["CSI-ID-323"]
+
+
+@pytest.mark.parametrize(
+    "edit", [("/livez", "/healthz"), ("- name: driver", "- name: driver\n          ports: [{containerPort: 21808}]")]
+)
+def test_a_probe_that_the_driver_may_serve_itself_gets_only_advice(ours, edit):
+    image = "driver\n          image: csi-identity:dev", "driver\n          image: example.org/driver:1"
+    _, failed = results(verify(ours, "-", text=guide_manifests(("=:21808", "=:21809"), image, edit)))
+    assert list(failed) == ["CSI-ID-324"]
+
+
+def test_a_startup_taint_without_its_rule_is_reported(ours):
+    _, failed = results(verify(ours, "-", text=guide_manifests(("# - --", "- --"), ("Token: false", "Token: true"))))
+    assert list(failed) == ["CSI-ID-300"] and "nodes" in failed["CSI-ID-300"]
+
+
 @pytest.mark.parametrize("flag", ["--publish-identity", "--startup-taint"])
 def test_a_flag_that_needs_the_api_server_is_reported_in_a_pod_without_a_token(ours, flag):
-    _, failed = results(verify(ours, "-", text=guide_manifests((f"# - {flag}", f"- {flag}"))))
+    _, failed = results(verify(ours, "-", text=guide_manifests((f"# - {flag}", f"- {flag}"), ("# - {", "- {"))))
     assert list(failed) == ["CSI-ID-300"]
     assert f"automountServiceAccountToken is false, so {flag} cannot work" in failed["CSI-ID-300"]
 

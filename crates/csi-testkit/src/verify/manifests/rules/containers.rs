@@ -96,8 +96,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                 for container in &workload.containers {
                     check_probe_reaches_sidecar(workload, container, findings);
                 }
-                if let Some((case, message)) = find_probe_with_port_of_other_pod(workload, &by_port)
-                {
+                if let Some((case, message)) = find_probe_with_wrong_port(workload, &by_port) {
                     findings.fail(case, message);
                 }
             }
@@ -116,7 +115,7 @@ pub(super) static RULES: &[ManifestCheck] = checks![
             for workload in installation
                 .workloads
                 .iter()
-                .filter(|workload| find_probe_with_port_of_other_pod(workload, &by_port).is_none())
+                .filter(|workload| find_probe_with_wrong_port(workload, &by_port).is_none())
             {
                 match find_useless_probe(workload) {
                     Some((case, message)) => findings.fail(case, message),
@@ -405,6 +404,15 @@ fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> 
     })
 }
 
+/// Finds a driver's probe that is meant for a sidecar in its pod, but has another port.
+fn find_probe_with_wrong_port(
+    workload: &Workload<'_>,
+    by_port: &HashMap<u16, Vec<HttpListener<'_>>>,
+) -> Option<(FindingCase, String)> {
+    find_probe_that_misses_agent(workload)
+        .or_else(|| find_probe_with_port_of_other_pod(workload, by_port))
+}
+
 /// Finds a driver's liveness probe with a wrong port: the port belongs to the livenessprobe sidecar
 /// of another pod, and not to the sidecar in the driver's own pod. Returns the location and the
 /// message of the finding.
@@ -429,16 +437,57 @@ fn find_probe_with_port_of_other_pod(
     ))
 }
 
+/// Finds a driver's liveness or startup probe that asks for `/livez` on another port than the
+/// agent's. Returns the location and the message of the finding.
+fn find_probe_that_misses_agent(workload: &Workload<'_>) -> Option<(FindingCase, String)> {
+    let listeners = http_listeners(workload);
+    let agent =
+        listeners.iter().find(|listener| listener.sidecar.origin == Implementation::Agent)?;
+    if workload.sidecars().any(|(_, sidecar)| listen_address(sidecar) == Setting::Hidden) {
+        return None;
+    }
+    for driver in workload.containers.iter().filter(|container| container.sidecar.is_none()) {
+        for probe in ["livenessProbe", "startupProbe"] {
+            let request = &driver.spec[probe]["httpGet"];
+            let Some(port) = probe_port(driver, request) else { continue };
+            // The driver may serve a port itself if it declares the port, or has it as a setting.
+            let mut declared = entries(&driver.spec["ports"]).iter();
+            let may_be_open = declared.any(|declared| declared["containerPort"] == port)
+                || workload.mentioned_words().contains(&port.to_string())
+                || listeners.iter().any(|listener| listener.port == port);
+            if may_be_open || request["path"] != "/livez" {
+                continue;
+            }
+            let case = FindingCase::for_container(workload, driver).located_at(&request["port"]);
+            let fix =
+                "Use the agent's port, or list the port under `ports` if the driver serves it:";
+            return Some((
+                case.with_fix(fix, format!("port: {}", agent.port)),
+                format!(
+                    "the {probe} uses port {port}, but the agent listens on port {}",
+                    agent.port
+                ),
+            ));
+        }
+    }
+    None
+}
+
 /// Returns the `httpGet` of a container's liveness probe, or null if the container has none.
 fn liveness_http_get<'a>(container: &Container<'a>) -> &'a Value {
     &container.spec["livenessProbe"]["httpGet"]
 }
 
-/// Finds a livenessprobe sidecar that no probe calls.
+/// Finds a livenessprobe sidecar that no probe calls. An agent also serves metrics, so it counts only
+/// if the driver's probe has an unknown port.
 fn find_unused_liveness_sidecar<'a>(workload: &'a Workload<'a>) -> Option<HttpListener<'a>> {
     http_listeners(workload).into_iter().find(|listener| {
-        listener.sidecar.jobs == [Job::LivenessProbe]
-            && listener.sidecar.origin != Implementation::Agent
+        let is_meant_for_probe = if listener.sidecar.origin == Implementation::Agent {
+            find_probe_with_unknown_port(workload).is_some()
+        } else {
+            listener.sidecar.jobs == [Job::LivenessProbe]
+        };
+        is_meant_for_probe
             && workload
                 .containers
                 .iter()
