@@ -120,12 +120,12 @@ spec:
           # The agent serves these probes. They fail if the driver's Probe hangs. If Probe calls the storage backend,
           # see docs/guides/readiness.md#health-endpoints.
           startupProbe:
-            httpGet: {path: /livez, port: 9808}
+            httpGet: {path: /livez, port: 22808}
             periodSeconds: 2
             failureThreshold: 150
             timeoutSeconds: 5 # longer than the agent's --probe-timeout
           livenessProbe:
-            httpGet: {path: /livez, port: 9808}
+            httpGet: {path: /livez, port: 22808}
             timeoutSeconds: 5
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -136,14 +136,14 @@ spec:
             - --endpoint=/csi/csi.sock
             - --controllers=provisioner,attacher,resizer,snapshotter
             - --leader-election
-            - --http-endpoint=:9808
+            - --http-endpoint=:22808
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_UID
               valueFrom: {fieldRef: {fieldPath: metadata.uid}}
           ports:
-            - {name: http, containerPort: 9808}
+            - {name: http, containerPort: 22808}
           # This probe fails if a controller is stuck. It passes on a replica that is not the leader.
           livenessProbe:
             httpGet: {path: /healthz/leader-election, port: http}

@@ -117,7 +117,7 @@ def test_the_guides_manifests_get_no_finding_and_no_advice(ours, edits):
     ("old", "new", "message"),
     [
         ("=:21808", "=:21809", "livenessProbe uses port 21808, but the agent listens on port 21809"),
-        ("=:9808", "=:9809", "livenessProbe uses port 9808, but the agent listens on port 9809"),
+        ("=:22808", "=:9809", "livenessProbe uses port 22808, but the agent listens on port 9809"),
         ("21808}\n            period", "9808}\n            period", "startupProbe uses port 9808"),
     ],
 )
@@ -129,7 +129,12 @@ def test_a_probe_that_misses_the_agents_port_is_reported(ours, image, old, new, 
 
 
 @pytest.mark.parametrize(
-    "edit", [("/livez", "/healthz"), ("- name: driver", "- name: driver\n          ports: [{containerPort: 21808}]")]
+    "edit",
+    [
+        ("/livez", "/healthz"),
+        ("- name: driver", "- name: driver\n          ports: [{containerPort: 21808}]"),
+        ("- name: driver", "- name: driver\n          envFrom: [{secretRef: {name: settings}}]"),
+    ],
 )
 def test_a_probe_that_the_driver_may_serve_itself_gets_only_advice(ours, edit):
     image = "driver\n          image: csi-identity:dev", "driver\n          image: example.org/driver:1"
@@ -137,9 +142,15 @@ def test_a_probe_that_the_driver_may_serve_itself_gets_only_advice(ours, edit):
     assert list(failed) == ["CSI-ID-324"]
 
 
+def test_the_probe_of_an_unrelated_container_need_not_reach_the_agent(ours):
+    proxy = "- {name: proxy, image: proxy, livenessProbe: {httpGet: {path: /livez, port: 4191}}}"
+    _, failed = results(verify(ours, "-", text=guide_manifests(("- name: agent", f"{proxy}\n        - name: agent"))))
+    assert not failed
+
+
 def test_a_startup_taint_without_its_rule_is_reported(ours):
     _, failed = results(verify(ours, "-", text=guide_manifests(("# - --", "- --"), ("Token: false", "Token: true"))))
-    assert list(failed) == ["CSI-ID-300"] and "nodes" in failed["CSI-ID-300"]
+    assert list(failed) == ["CSI-ID-301"] and "nodes" in failed["CSI-ID-301"]
 
 
 @pytest.mark.parametrize("flag", ["--publish-identity", "--startup-taint"])

@@ -134,8 +134,8 @@ fn write_debug_command(
     let name = &driver.name;
     let image = driver.image.as_deref().filter(|image| is_shell_safe(image)).unwrap_or("IMAGE");
     // Pod Security may refuse a privileged pod in any other namespace.
-    let namespace =
-        driver.node_namespace.as_ref().map(|name| format!(" -n {name}")).unwrap_or_default();
+    let namespace = driver.node_namespace.as_ref().filter(|name| is_shell_safe(name));
+    let namespace = namespace.map(|name| format!(" -n {name}")).unwrap_or_default();
     let command = format!(
         "kubectl{kubectl_flags} debug node/{node}{namespace} -it --profile=sysadmin \
          --image={image} --arguments-only -- doctor {name}"
@@ -145,9 +145,9 @@ fn write_debug_command(
     writeln!(out, "\nTo examine a node{hint}:\n  {}", printable(&command))
 }
 
-/// Returns whether an image name can be put into a shell command without quotes.
-fn is_shell_safe(image: &str) -> bool {
-    image.chars().all(|character| character.is_ascii_alphanumeric() || "._-/:@".contains(character))
+/// Returns whether a name can be put into a shell command without quotes.
+fn is_shell_safe(name: &str) -> bool {
+    name.chars().all(|character| character.is_ascii_alphanumeric() || "._-/:@".contains(character))
 }
 
 /// Chooses the node for the `kubectl debug` command that the report suggests: the node where the

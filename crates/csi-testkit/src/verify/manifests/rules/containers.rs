@@ -420,7 +420,8 @@ fn find_probe_with_port_of_other_pod(
     workload: &Workload<'_>,
     by_port: &HashMap<u16, Vec<HttpListener<'_>>>,
 ) -> Option<(FindingCase, String)> {
-    let own = find_unused_liveness_sidecar(workload)?.port;
+    let own = find_unused_liveness_sidecar(workload)?;
+    let name = if own.sidecar.origin == Implementation::Agent { "agent" } else { "livenessprobe" };
     let (driver, port) = find_probe_with_unknown_port(workload)?;
     let has_driver = |other: &Workload<'_>| {
         other.driver_candidates().any(|sibling| sibling.image == driver.image)
@@ -432,7 +433,7 @@ fn find_probe_with_port_of_other_pod(
     let case =
         FindingCase::for_container(workload, driver).located_at(&liveness_http_get(driver)["port"]);
     Some((
-        case.with_fix("Use the port of this pod's livenessprobe:", format!("port: {own}")),
+        case.with_fix(format!("Use the port of this pod's {name}:"), format!("port: {}", own.port)),
         format!("the probe uses port {port}, which belongs to {}", other.workload.kind_and_name),
     ))
 }
@@ -446,23 +447,29 @@ fn find_probe_that_misses_agent(workload: &Workload<'_>) -> Option<(FindingCase,
     if workload.sidecars().any(|(_, sidecar)| listen_address(sidecar) == Setting::Hidden) {
         return None;
     }
-    for driver in workload.containers.iter().filter(|container| container.sidecar.is_none()) {
+    // The driver shares the volume of its socket with the agent.
+    let agent_mounts = entries(&agent.container.spec["volumeMounts"]);
+    let is_shared = |mount: &Value| agent_mounts.iter().any(|own| own["name"] == mount["name"]);
+    let drivers = workload.containers.iter().filter(|container| {
+        container.sidecar.is_none()
+            && entries(&container.spec["volumeMounts"]).iter().any(is_shared)
+    });
+    for driver in drivers {
         for probe in ["livenessProbe", "startupProbe"] {
             let request = &driver.spec[probe]["httpGet"];
             let Some(port) = probe_port(driver, request) else { continue };
             // The driver may serve a port itself if it declares the port, or has it as a setting.
             let mut declared = entries(&driver.spec["ports"]).iter();
             let may_be_open = declared.any(|declared| declared["containerPort"] == port)
+                || !entries(&driver.spec["envFrom"]).is_empty()
                 || workload.mentioned_words().contains(&port.to_string())
                 || listeners.iter().any(|listener| listener.port == port);
             if may_be_open || request["path"] != "/livez" {
                 continue;
             }
             let case = FindingCase::for_container(workload, driver).located_at(&request["port"]);
-            let fix =
-                "Use the agent's port, or list the port under `ports` if the driver serves it:";
             return Some((
-                case.with_fix(fix, format!("port: {}", agent.port)),
+                case.with_fix("Use the agent's port:", format!("port: {}", agent.port)),
                 format!(
                     "the {probe} uses port {port}, but the agent listens on port {}",
                     agent.port
