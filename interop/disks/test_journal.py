@@ -92,6 +92,28 @@ def test_old_and_new_files_return_if_the_pod_has_run_on_with_a_full_disk(node, d
     assert_mounts_with(node, volume, synced | {"data": b"old"})
 
 
+@pytest.mark.skipif(not IS_OLD_KERNEL, reason="a newer kernel may refuse the freeze")
+def test_a_snapshot_after_a_full_disk_keeps_the_journal(node, disk):
+    volume = node.write(node.create(size=GIB, thin=True), "old")
+    # With space for the journal, only the write of the new directory fails.
+    image = disk.path / f"volumes/{volume.name}.img"
+    start = int(linux.run("debugfs", "-R", "bmap <8> 0", image)) * 4096
+    root = node.client.mount(volume).parent
+    linux.run("fallocate", f"--offset={start}", f"--length={MIB}", image)
+    (root / "new").mkdir()
+    overwrite(root / "new/file", MIB)
+    synced = {"data": b"old", "new/file": (root / "new/file").read_bytes()}
+    disk.occupy("foreign", 0)
+    linux.run("sh", "-c", '! sync --file-system "$0"', root)
+    (disk.path / "foreign").unlink()
+    linux.sync(disk.path)
+    snapshot = node.snapshot()
+    assert soon(lambda: code(node.client.create_snapshot, snapshot, volume) == "OK")
+    node.client.unmount(volume)
+    assert_mounts_with(node, volume, synced)
+    assert_mounts_with(node, node.create(size=GIB, thin=True, source=snapshot), synced)
+
+
 @pytest.mark.skipif(not IS_OLD_KERNEL, reason="the driver makes these calls only before Linux 5.14")
 @pytest.mark.parametrize("call", ["syncfs", "fremovexattr"])
 def test_a_kill_before_an_unmount_on_a_full_disk_keeps_the_journal(node, disk, call):

@@ -48,7 +48,7 @@ mod storage;
 mod tool;
 mod volume;
 
-pub use disk::last_unmount::kernel_can_discard_journal;
+pub use disk::failed_writes::{kernel_can_discard_journal, protect_journal_before_freeze};
 pub use disk::option_checks::{check_mount_options, try_mount_options};
 pub use disk::superblock::sector_size;
 pub use error::At;

@@ -36,7 +36,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use csi_node::At;
+use csi_node::{At, kernel_can_discard_journal, protect_journal_before_freeze};
 use tonic::Status;
 
 use crate::host_mounts::PinnedPath;
@@ -49,6 +49,8 @@ use crate::os_util::{is_absent, read_mounts};
 /// Together with the wait for running calls, this stays within the 30 s after which Kubernetes
 /// kills the driver.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a filesystem may hang while an old kernel checks it for failed writes.
+const JOURNAL_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The text that shows that `fsfreeze` has succeeded. The driver appends it to the file that it
@@ -177,6 +179,12 @@ impl LockedImage {
     /// time, so compare [`write_counter`](Self::write_counter) before and after the copy.
     pub(super) fn freeze(&self, device: LoopDevice) -> Result<(), Status> {
         self.thaw(device)?;
+        if kernel_can_discard_journal()
+            && let Some(mount_point) = find_writable_mount(device)?
+        {
+            // This can leave no writable mount.
+            protect_journal_before_freeze(&device.path(), &mount_point, JOURNAL_CHECK_TIMEOUT)?;
+        }
         let Some(mount_point) = find_writable_mount(device)? else { return Ok(()) };
         let note_path = self.note.display_path();
         fs::create_dir_all(self.note.parent().unwrap_or(&self.note)).at(note_path)?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustix::mount::{UnmountFlags, unmount};
 use tonic::{Code, Status};
 
-use crate::disk::{last_unmount, lost_disk};
+use crate::disk::{failed_writes, lost_disk};
 use crate::kernel::device::BlockDevice;
 use crate::kernel::holders::wait_until_free;
 use crate::kernel::mount_point::{MountPoint, read_mount_table};
@@ -77,7 +77,7 @@ pub(crate) fn unmount_and_wait_for_disk(
         // frozen the filesystem.
         check_no_nested_mount(mount, &mounts)?;
         thaw_if_frozen(staging_path, timeout);
-        last_unmount::protect_journal(staging_path, timeout)?;
+        failed_writes::protect_journal_before_unmount(staging_path, timeout)?;
         // This unmount has no timeout, because it writes all cached data. If it fails,
         // `unmount_all` reports the reason.
         let _ = unmount(staging_path, UnmountFlags::NOFOLLOW);

@@ -1,0 +1,167 @@
+//! Keeps the last unmount or a freeze of ext4 from discarding the journal on an old kernel.
+//!
+//! Both write the journal's changes to their final blocks, and then empty the journal.
+//! An [old kernel](kernel_can_discard_journal) empties it even if those writes have failed, as on
+//! thin storage that is full. Synced files are then lost without an error.
+//!
+//! Since Linux 5.9, ext4 does look for failed writes of metadata whenever a change begins. With
+//! `errors=remount-ro`, it then aborts the journal, and nothing empties an aborted journal. So
+//! this module writes all metadata, and then begins a change that has no effect.
+//!
+//! Only the kernel decides whether the filesystem stops. The result of `syncfs` cannot decide that,
+//! because it reports each error only once, possibly to a pod or to a driver that is then killed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use csi_identity::Mount;
+use rustix::fs::{CWD, Mode, OFlags, fremovexattr, open, syncfs};
+use rustix::io::Errno;
+use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_string, fspick};
+use rustix::system::uname;
+use tonic::Status;
+
+use super::superblock::Superblock;
+use crate::error::At;
+use crate::kernel::device::BlockDevice;
+use crate::kernel::inspect::call_on_mount;
+use crate::kernel::mount_point::{MountPoint, read_mount_table};
+use crate::mount::operations::check_not_mounted_elsewhere;
+
+/// The first Linux version that always keeps the journal after a failed write (commit fcf37549ae19).
+///
+/// Earlier versions can miss such a write, and 5.10.211 has removed their checks. The patch level
+/// is no guide, because distributions hide it.
+const FIXED_KERNEL: (u32, u32) = (5, 14);
+
+/// An extended attribute that no file has. No mount option disables its namespace.
+const MISSING_XATTR: &str = "trusted.csi-node";
+
+/// Returns whether this kernel can discard the journal of ext4 after failed writes, as Linux before
+/// 5.14 can. Synced files are then lost, for example on thin storage that is full.
+///
+/// From Linux 5.9 on, [`NodeService`](crate::NodeService) prevents that when it unmounts a volume.
+/// A driver that freezes volumes calls [`protect_journal_before_freeze`]. These cases stay at risk:
+///
+/// - an unmount or freeze by other software, as at a reboot;
+/// - the mount options `data=journal` and `errors=continue`, with which the kernel can ignore
+///   failed writes while pods run;
+/// - an immutable root directory, or a read-only last mount of a writable filesystem. The service
+///   logs a warning for both.
+pub fn kernel_can_discard_journal() -> bool {
+    is_affected(&uname().release().to_string_lossy())
+}
+
+/// Keeps the freeze of a mounted ext4 from discarding its journal on an
+/// [old kernel](kernel_can_discard_journal). Does nothing for other filesystems and kernels.
+///
+/// If writes of metadata have failed, the filesystem turns read-only, as it would at its next
+/// change. It then needs no freeze.
+///
+/// # Errors
+///
+/// Fails if `device` or `path` cannot be opened. Returns DEADLINE_EXCEEDED if the filesystem hangs
+/// for `timeout` after its data is written.
+pub fn protect_journal_before_freeze(
+    device: &Path,
+    path: &Path,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let Some((mount_point, _)) = find_mount_at_risk(path)? else { return Ok(()) };
+    let Some(device) = BlockDevice::open(device)? else { return Ok(()) };
+    // Without the flag, the filesystem is frozen already, or has no journal.
+    if Superblock::read(&device).is_ok_and(|superblock| superblock.needs_recovery != Some(true)) {
+        return Ok(());
+    }
+    look_for_failed_writes(&mount_point, timeout)
+}
+
+/// Makes an old kernel notice failed writes, if `path` is the only mount of a writable ext4.
+pub(crate) fn protect_journal_before_unmount(path: &Path, timeout: Duration) -> Result<(), Status> {
+    let Some((mount_point, mount)) = find_mount_at_risk(path)? else { return Ok(()) };
+    let is_same_filesystem = |other: &Mount| other.device == mount.device;
+    if check_not_mounted_elsewhere(&read_mount_table()?, &[path], is_same_filesystem).is_err() {
+        return Ok(());
+    }
+    if !mount.has_fs_option("errors=remount-ro") {
+        let flags = FsPickFlags::FSPICK_SYMLINK_NOFOLLOW | FsPickFlags::FSPICK_CLOEXEC;
+        let result = fspick(CWD, path, flags).and_then(|context| {
+            fsconfig_set_string(&context, "errors", "remount-ro")?;
+            fsconfig_reconfigure(&context)
+        });
+        if let Err(error) = result {
+            tracing::warn!(path = %path.display(), %error, "cannot set errors=remount-ro for the unmount");
+        }
+    }
+    look_for_failed_writes(&mount_point, timeout)
+}
+
+/// Returns the mount at exactly `path`, if it has a writable ext4 and the kernel is old.
+fn find_mount_at_risk(path: &Path) -> Result<Option<(MountPoint, Mount)>, Status> {
+    if !kernel_can_discard_journal() {
+        return Ok(None);
+    }
+    let Some(mount_point) = MountPoint::at(path)? else { return Ok(None) };
+    let mount = mount_point.table_entry()?;
+    Ok((mount.fs_type == "ext4" && mount.has_fs_option("rw")).then_some((mount_point, mount)))
+}
+
+/// Writes all metadata of an ext4, and makes the kernel check whether any such write has failed.
+fn look_for_failed_writes(mount_point: &MountPoint, timeout: Duration) -> Result<(), Status> {
+    let path = &mount_point.path;
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let root = match open(path, flags, Mode::empty()) {
+        // The filesystem has stopped already, or the mount is a single file.
+        Err(Errno::IO | Errno::NOTDIR) => return Ok(()),
+        result => result.at(path)?,
+    };
+    // Like an unmount, this has no timeout. A call that fails may have skipped the metadata.
+    if syncfs(&root).is_err() {
+        let _ = syncfs(&root);
+    }
+    // This blocks while the filesystem is frozen.
+    let result = call_on_mount(mount_point, timeout, move |_| fremovexattr(root, MISSING_XATTR))?;
+    if mount_point.table_entry()?.has_fs_option("ro") {
+        tracing::warn!(path = %path.display(), "writes have failed; the journal stays for the next mount");
+    } else if let Err(error) = result
+        && error != Errno::NODATA
+    {
+        tracing::warn!(path = %path.display(), %error, "cannot check the filesystem for failed writes");
+    }
+    Ok(())
+}
+
+/// Returns whether a kernel release, such as `5.10.0-46-amd64`, is older than [`FIXED_KERNEL`].
+fn is_affected(release: &str) -> bool {
+    let parts = release.split(|character: char| !character.is_ascii_digit());
+    let mut numbers = parts.map_while(|number| number.parse().ok());
+    numbers.next().zip(numbers.next()).is_some_and(|version| version < FIXED_KERNEL)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn only_linux_before_5_14_is_affected() {
+        for release in ["4.18.0-553.el8", "5.4.0-216-generic", "5.10.0-46-amd64", "5.13+"] {
+            assert!(is_affected(release), "{release}");
+        }
+        for release in ["5.14.0-503.el9", "5.15.0", "6.1.0-38-amd64", "7-rc1", "10.0", ""] {
+            assert!(!is_affected(release), "{release}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_suffix_of_a_release_does_not_matter(suffix in "[^0-9].*") {
+            assert!(is_affected(&format!("5.10{suffix}")));
+            assert!(!is_affected(&format!("6.1{suffix}")));
+        }
+    }
+}
