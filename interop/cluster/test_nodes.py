@@ -211,6 +211,7 @@ def test_node_dies(original, writers, attached):
     check("original", checksums["original"])
 
 
+@pytest.mark.timeout(800)
 def test_node_is_removed_and_added_again(original, writers):
     """A new claim goes to another node, copies wait with an event, and the data comes back."""
     before = numbers(SECOND.name)
@@ -226,7 +227,8 @@ def test_node_is_removed_and_added_again(original, writers):
     expect_calm(*copies)
     delete("late-restore")
     wait_for_event("stranded", f"node {SECOND.name} does not exist")
-    until("the claim gets another node", lambda: node_of("stranded"))
+    # A busy scheduler can retry before its cache has the changed PVC. Its next attempt is five minutes later.
+    until("the claim gets another node", lambda: node_of("stranded"), 400)
     until("the capacity of the node goes", lambda: SECOND.name not in nodes_with_capacity())
     SECOND.switch_on()
     expect_continued(SECOND, before)
