@@ -211,7 +211,6 @@ def test_node_dies(original, writers, attached):
     check("original", checksums["original"])
 
 
-@pytest.mark.timeout(800)
 def test_node_is_removed_and_added_again(original, writers):
     """A new claim goes to another node, copies wait with an event, and the data comes back."""
     before = numbers(SECOND.name)
