@@ -35,7 +35,9 @@ fn free_space(node: &Node) {
 
 async fn assert_recovers(node: &Node) {
     free_space(node);
-    node.start_pod("last").await;
+    // The disk has stayed attached, so its next `fsync` can still report the earlier failed write.
+    retry(async || node.stage().await).await;
+    node.publish("last", false).await.unwrap();
     node.assert_data("last/new");
     node.stop_pod("last").await;
     node.sh("e2fsck -f -n disk");
