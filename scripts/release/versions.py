@@ -1,7 +1,8 @@
 """Replaces the version of the current release in a page or a manifest.
 
-Readers copy commands and values, so code has to name the current release. A version changes only where it is the value
-of something of ours. Any other mention, such as "before 1.2.3" in a sentence, comment or message, describes the past.
+Readers copy commands and values, so code has to name the current release. A version changes only where it selects an
+image, crate, chart, archive or Git tag of this project. Any other mention, such as "before 1.2.3" in a sentence,
+comment or message, describes the past.
 """
 
 import re

@@ -31,7 +31,7 @@ use crate::mount::operations::check_not_mounted_elsewhere;
 /// The first Linux version that always keeps the journal after a failed write (commit fcf37549ae19).
 ///
 /// Earlier versions can miss such a write, and 5.10.211 has removed their checks. The patch level
-/// is no guide, because distributions hide it.
+/// is not compared, because distributions such as Debian report it as 0.
 const FIXED_KERNEL: (u32, u32) = (5, 14);
 
 /// An extended attribute that no file has. No mount option disables its namespace.
