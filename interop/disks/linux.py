@@ -4,6 +4,7 @@ import ctypes
 import errno
 import fcntl
 import os
+import re
 import socket
 import struct
 import subprocess
@@ -78,6 +79,18 @@ def unmount(target: Argument) -> None:
 def mounts_below(directory: Path) -> list[Path]:
     points = [Path(line.split()[4]) for line in Path("/proc/thread-self/mountinfo").read_text().splitlines()]
     return [point for point in points if point.is_relative_to(directory)]
+
+
+def is_before(major: int, minor: int) -> bool:
+    """Returns whether the running kernel is older than this version."""
+    return [int(number) for number in re.findall(r"\d+", os.uname().release)] < [major, minor]
+
+
+def as_release(release: str, *calls: str) -> list[str]:
+    """Returns a strace command that reports this kernel release to a program, and logs these system calls."""
+    name = b"".join(field.encode().ljust(65, b"\0") for field in ("Linux", "node-1", release))
+    traced = ",".join(["uname", *calls])
+    return ["strace", "-f", "-qq", f"--trace={traced}", f"--inject=uname:poke_exit=@arg1={name.hex()}"]
 
 
 def sync(directory: Path) -> None:

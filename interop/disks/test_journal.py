@@ -1,7 +1,6 @@
 """Tests that changes which exist only in a volume's ext4 journal survive the next mount."""
 
 import os
-import re
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -16,8 +15,6 @@ from disks.host import ROOT
 from disks.linux import GIB, MIB
 from disks.node import overwrite
 from disks.waiting import soon
-
-IS_OLD_KERNEL = [int(number) for number in re.findall(r"\d+", os.uname().release)] < [5, 14]
 
 
 @pytest.fixture
@@ -92,7 +89,7 @@ def test_old_and_new_files_return_if_the_pod_has_run_on_with_a_full_disk(node, d
     assert_mounts_with(node, volume, synced | {"data": b"old"})
 
 
-@pytest.mark.skipif(not IS_OLD_KERNEL, reason="a newer kernel may refuse the freeze")
+@pytest.mark.skipif(not linux.is_before(5, 14), reason="a newer kernel may refuse the freeze")
 def test_a_snapshot_after_a_full_disk_keeps_the_journal(node, disk):
     volume = node.write(node.create(size=GIB, thin=True), "old")
     # With space for the journal, only the write of the new directory fails.
@@ -114,13 +111,12 @@ def test_a_snapshot_after_a_full_disk_keeps_the_journal(node, disk):
     assert_mounts_with(node, node.create(size=GIB, thin=True, source=snapshot), synced)
 
 
-@pytest.mark.skipif(not IS_OLD_KERNEL, reason="the driver makes these calls only before Linux 5.14")
 @pytest.mark.parametrize("call", ["syncfs", "fremovexattr"])
 def test_a_kill_before_an_unmount_on_a_full_disk_keeps_the_journal(node, disk, call):
     volume = node.create(size=GIB, thin=True)
     synced = write_until_full(disk, node.client.mount(volume).parent)
     node.stop()
-    node.start(["strace", "-f", "-qq", f"--trace={call}", f"--inject={call}:signal=KILL"])
+    node.start([*linux.as_release("5.10.0", call), f"--inject={call}:signal=KILL"])
     assert code(node.client.unmount, volume) == "UNAVAILABLE"
     assert soon(lambda: not node.is_running())
     node.start()
@@ -149,14 +145,6 @@ def test_an_unmount_on_a_hanging_disk_blocks_no_other_volume(node):
         finally:
             linux.thaw(disk.path)
     assert_mounts_with(node, volume, {"data": b"text"})
-
-
-def test_only_a_thin_ext4_volume_on_an_old_kernel_gets_a_warning(node, disk):
-    volumes = [node.create(thin=True), node.create(), node.create(size=GIB, fs="xfs", thin=True)]
-    for volume in volumes:
-        node.write(volume, "text")
-    warnings = re.findall("WARN.*use XFS for thin volumes.*", node.log.read_text())
-    assert [volumes[0].id in line for line in warnings] == [True] * IS_OLD_KERNEL
 
 
 @pytest.mark.parametrize("situation", ["power cut", "failed unmount", "failed unmount before Linux 5.2"])

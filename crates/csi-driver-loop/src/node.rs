@@ -64,16 +64,18 @@ impl Storage for Driver {
             let (_, device_file) = pool.attach(&image, settings)?;
             device_file.into()
         };
-        let source = Source::from(disk.serial(serial).local());
-        if !image.metadata.thin {
-            return Ok(source);
-        }
+        // A thick volume gets the warning too, because it can get a snapshot while it is mounted.
         if image.metadata.fs == Some(FsType::Ext4) && kernel_can_discard_journal() {
             tracing::warn!(
                 volume = volume.id,
-                "before Linux 5.14, a thin ext4 volume can lose synced files if its disk fills up; \
-                 use XFS for thin volumes"
+                "before Linux 5.14, ext4 can lose synced files when writes fail, as on a full disk \
+                 if the volume is thin or shares blocks with a snapshot or clone; use XFS volumes \
+                 or a newer kernel"
             );
+        }
+        let source = Source::from(disk.serial(serial).local());
+        if !image.metadata.thin {
+            return Ok(source);
         }
         let source = source.options(["discard"]);
         match pool.advice_for_full_disk() {

@@ -272,8 +272,6 @@ async fn node_publish_node_unpublish_and_volume_stats_do_not_scan_the_mount_tabl
     let trace = fs::read_to_string(trace).unwrap();
     assert!(trace.contains("umount2("), "{trace}");
     for list in ["mountinfo", "\"/sys/block\"", "execve"] {
-        // On such a kernel, NodeUnpublishVolume has to know whether it removes the last mount.
-        let is_needed = list == "mountinfo" && csi_node::kernel_can_discard_journal();
-        assert!(is_needed || !trace.contains(list), "{list}: {trace}");
+        assert!(!trace.contains(list), "{list}: {trace}");
     }
 }

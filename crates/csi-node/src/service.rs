@@ -89,7 +89,7 @@ use crate::volume::NodeVolume;
 /// | The disk cannot be read | New pods wait |
 /// | An ext4 journal has changes | The kernel replays them before any check or mount. While it cannot, as on full storage, even a read-only mount returns UNAVAILABLE. If damage prevents the replay, the call returns DATA_LOSS |
 /// | A failed unmount has cleared `needs_recovery`, although the journal has changes | The service sets that flag again, if the disk is writable and unused. It returns DATA_LOSS and writes nothing if no error is recorded, the journal is older than the last mount or check, the superblock is damaged, or the filesystem is ext3 or has multi-mount protection |
-/// | Writes to ext4 have failed, on a kernel that [can discard the journal](crate::kernel_can_discard_journal) | Before the last unmount, the service sets `errors=remount-ro`, and makes the kernel look for failed writes. The kernel then keeps the journal |
+/// | Writes to ext4 have failed, on a kernel that [can discard the journal](crate::kernel_can_discard_journal) | Synced files can be lost. To reduce that risk, unstaging sets `errors=remount-ro`, and makes the kernel look for failed writes |
 /// | An ext4 has errors | `e2fsck -p` repairs them before a writable mount, including the list of files that were deleted while open. If it cannot, the call returns DATA_LOSS |
 /// | The source has a filesystem other than `fsType` | The service mounts the filesystem as it is, and logs a warning. For a disk, only the first 4 KiB decide the type, because no file can reach them |
 /// | The disk has a partition table, LUKS, Btrfs or no filesystem | FAILED_PRECONDITION |
@@ -145,9 +145,8 @@ use crate::volume::NodeVolume;
 /// - If a writable target is published again as read-only, the service mounts it again, although
 ///   CSI asks for ALREADY_EXISTS. Earlier versions have left such targets under running pods.
 /// - Staging and unstaging read the whole mount table. Publishing reads it only for
-///   ReadWriteOncePod, and unpublishing only before Linux 5.14. Otherwise publishing, unpublishing
-///   and stats take the same time with any number of volumes, provided that [`Storage::find`] does
-///   too.
+///   ReadWriteOncePod. Otherwise publishing, unpublishing and stats take the same time with any
+///   number of volumes, provided that [`Storage::find`] does too.
 /// - A container runtime can remove flags. runc 1.4 drops `noexec`, `nosuid` and `nodev`. It also
 ///   makes a read-only directory writable unless the pod has `readOnly`, and the service logs a
 ///   warning for such a pod. A read-only disk stays read-only.

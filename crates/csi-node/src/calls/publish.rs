@@ -18,7 +18,6 @@ use tonic::{Code, Status};
 
 use super::stage::{StagedVolume, combined_mount_options, stage_again};
 use super::staging_state::StagingState;
-use crate::disk::failed_writes;
 use crate::error::{At, error_after_undo, with_cleanup_code};
 use crate::kernel::mount_point::{MountPoint, PathStat, read_mount_table};
 use crate::kernel::{inspect, mount_flags};
@@ -63,8 +62,6 @@ pub(crate) async fn publish(
 /// Handles NodeUnpublishVolume: unmounts the target path of a pod, and removes the mount point.
 pub(crate) fn unpublish(target: &Path, timeout: Duration) -> Result<(), Status> {
     remove_temporary_mount(target, timeout)?;
-    // The target is the last mount if somebody has unmounted the staging path.
-    failed_writes::protect_journal_before_unmount(target, timeout)?;
     bind::unmount_and_remove(target, timeout)
 }
 

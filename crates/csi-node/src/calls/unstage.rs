@@ -77,7 +77,7 @@ pub(crate) fn unmount_and_wait_for_disk(
         // frozen the filesystem.
         check_no_nested_mount(mount, &mounts)?;
         thaw_if_frozen(staging_path, timeout);
-        failed_writes::protect_journal_before_unmount(staging_path, timeout)?;
+        failed_writes::protect_journal_before_unmount(mount, timeout);
         // This unmount has no timeout, because it writes all cached data. If it fails,
         // `unmount_all` reports the reason.
         let _ = unmount(staging_path, UnmountFlags::NOFOLLOW);

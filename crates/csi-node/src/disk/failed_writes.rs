@@ -1,4 +1,4 @@
-//! Keeps the last unmount or a freeze of ext4 from discarding the journal on an old kernel.
+//! Reduces the risk that an unmount or a freeze of ext4 discards the journal on an old kernel.
 //!
 //! Both write the journal's changes to their final blocks, and then empty the journal.
 //! An [old kernel](kernel_can_discard_journal) empties it even if those writes have failed, as on
@@ -25,8 +25,7 @@ use super::superblock::Superblock;
 use crate::error::At;
 use crate::kernel::device::BlockDevice;
 use crate::kernel::inspect::call_on_mount;
-use crate::kernel::mount_point::{MountPoint, read_mount_table};
-use crate::mount::operations::check_not_mounted_elsewhere;
+use crate::kernel::mount_point::MountPoint;
 
 /// The first Linux version that always keeps the journal after a failed write (commit fcf37549ae19).
 ///
@@ -37,22 +36,16 @@ const FIXED_KERNEL: (u32, u32) = (5, 14);
 /// An extended attribute that no file has. No mount option disables its namespace.
 const MISSING_XATTR: &str = "trusted.csi-node";
 
-/// Returns whether this kernel can discard the journal of ext4 after failed writes, as Linux before
-/// 5.14 can. Synced files are then lost, for example on thin storage that is full.
+/// Returns whether this kernel is older than Linux 5.14. On such a kernel, ext4 can lose synced
+/// files whenever writes to its storage fail, also while pods run.
 ///
-/// From Linux 5.9 on, [`NodeService`](crate::NodeService) prevents that when it unmounts a volume.
-/// A driver that freezes volumes calls [`protect_journal_before_freeze`]. These cases stay at risk:
-///
-/// - an unmount or freeze by other software, as at a reboot;
-/// - the mount options `data=journal` and `errors=continue`, with which the kernel can ignore
-///   failed writes while pods run;
-/// - an immutable root directory, or a read-only last mount of a writable filesystem. The service
-///   logs a warning for both.
+/// [`NodeService`](crate::NodeService) and [`protect_journal_before_freeze`] reduce that risk, but
+/// cannot remove it. Advise your users to choose XFS or a newer kernel.
 pub fn kernel_can_discard_journal() -> bool {
     is_affected(&uname().release().to_string_lossy())
 }
 
-/// Keeps the freeze of a mounted ext4 from discarding its journal on an
+/// Reduces the risk that the freeze of a mounted ext4 discards its journal on an
 /// [old kernel](kernel_can_discard_journal). Does nothing for other filesystems and kernels.
 ///
 /// If writes of metadata have failed, the filesystem turns read-only, as it would at its next
@@ -67,7 +60,13 @@ pub fn protect_journal_before_freeze(
     path: &Path,
     timeout: Duration,
 ) -> Result<(), Status> {
-    let Some((mount_point, _)) = find_mount_at_risk(path)? else { return Ok(()) };
+    if !kernel_can_discard_journal() {
+        return Ok(());
+    }
+    let Some(mount_point) = MountPoint::at(path)? else { return Ok(()) };
+    if !is_writable_ext4(&mount_point.table_entry()?) {
+        return Ok(());
+    }
     let Some(device) = BlockDevice::open(device)? else { return Ok(()) };
     // Without the flag, the filesystem is frozen already, or has no journal.
     if Superblock::read(&device).is_ok_and(|superblock| superblock.needs_recovery != Some(true)) {
@@ -76,13 +75,13 @@ pub fn protect_journal_before_freeze(
     look_for_failed_writes(&mount_point, timeout)
 }
 
-/// Makes an old kernel notice failed writes, if `path` is the only mount of a writable ext4.
-pub(crate) fn protect_journal_before_unmount(path: &Path, timeout: Duration) -> Result<(), Status> {
-    let Some((mount_point, mount)) = find_mount_at_risk(path)? else { return Ok(()) };
-    let is_same_filesystem = |other: &Mount| other.device == mount.device;
-    if check_not_mounted_elsewhere(&read_mount_table()?, &[path], is_same_filesystem).is_err() {
-        return Ok(());
+/// Makes an old kernel notice failed writes before the unmount of `mount`, which must be the last
+/// mount of a volume. A check that cannot run only logs a warning.
+pub(crate) fn protect_journal_before_unmount(mount: &Mount, timeout: Duration) {
+    if !kernel_can_discard_journal() || !is_writable_ext4(mount) {
+        return;
     }
+    let path = &mount.point;
     if !mount.has_fs_option("errors=remount-ro") {
         let flags = FsPickFlags::FSPICK_SYMLINK_NOFOLLOW | FsPickFlags::FSPICK_CLOEXEC;
         let result = fspick(CWD, path, flags).and_then(|context| {
@@ -93,17 +92,18 @@ pub(crate) fn protect_journal_before_unmount(path: &Path, timeout: Duration) -> 
             tracing::warn!(path = %path.display(), %error, "cannot set errors=remount-ro for the unmount");
         }
     }
-    look_for_failed_writes(&mount_point, timeout)
+    let mount_point = MountPoint { path: path.clone(), id: mount.id };
+    if let Err(error) = look_for_failed_writes(&mount_point, timeout) {
+        warn_unchecked(path, error.message());
+    }
 }
 
-/// Returns the mount at exactly `path`, if it has a writable ext4 and the kernel is old.
-fn find_mount_at_risk(path: &Path) -> Result<Option<(MountPoint, Mount)>, Status> {
-    if !kernel_can_discard_journal() {
-        return Ok(None);
-    }
-    let Some(mount_point) = MountPoint::at(path)? else { return Ok(None) };
-    let mount = mount_point.table_entry()?;
-    Ok((mount.fs_type == "ext4" && mount.has_fs_option("rw")).then_some((mount_point, mount)))
+fn is_writable_ext4(mount: &Mount) -> bool {
+    mount.fs_type == "ext4" && mount.has_fs_option("rw")
+}
+
+fn warn_unchecked(path: &Path, error: &str) {
+    tracing::warn!(path = %path.display(), error, "cannot check the filesystem for failed writes");
 }
 
 /// Writes all metadata of an ext4, and makes the kernel check whether any such write has failed.
@@ -126,7 +126,7 @@ fn look_for_failed_writes(mount_point: &MountPoint, timeout: Duration) -> Result
     } else if let Err(error) = result
         && error != Errno::NODATA
     {
-        tracing::warn!(path = %path.display(), %error, "cannot check the filesystem for failed writes");
+        warn_unchecked(path, &error.to_string());
     }
     Ok(())
 }

@@ -51,8 +51,6 @@ async fn an_unmount_on_full_storage_keeps_synced_files() {
         ("errors=continue", "true"),
         // This takes the error away, as a driver does that is killed after its `syncfs`.
         ("", "! sync --file-system pod"),
-        // NodeUnpublishVolume then removes the last mount.
-        ("", "umount staging"),
     ] {
         eprintln!("options {mount_options:?}, after {script:?}");
         let node = on_full_storage(mount_options).await;
