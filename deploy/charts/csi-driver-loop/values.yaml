@@ -35,11 +35,10 @@ storageClass:
   default: false
   # A key of pools, or `default` for dataDir
   pool: default
-  # ext4 or xfs
+  # ext4 or xfs. Before Linux 5.14, use xfs, because ext4 can lose synced files whenever writes to its storage fail.
   fsType: ext4
   # Allocate disk space only when a pod writes. The total size of the volumes can then exceed the disk, and pods can
   # fill the disk despite keepFree. Use this only for a pool that is not on the kubelet's disk.
-  # Before Linux 5.14, also set fsType to xfs, because ext4 can lose synced files on a full disk.
   thin: false
   reclaimPolicy: Delete
   mountOptions: []
