@@ -31,12 +31,12 @@ use crate::controllers::ControllerFlags;
 #[derive(Debug, clap::Args)]
 #[command(mut_args = accept_go_booleans, after_help = "\
 Examples:
-  csi-identity agent -e /csi/csi.sock --http-endpoint :9808 \\
+  csi-identity agent -e /csi/csi.sock --http-endpoint :21808 \\
     --kubelet-registration-path /var/lib/kubelet/plugins/disk.acme.io/csi.sock
-  csi-identity agent -e /csi/csi.sock --http-endpoint :9808 --config checks.yaml    # health only
+  csi-identity agent -e /csi/csi.sock --http-endpoint :21808 --config checks.yaml    # health only
   csi-identity agent --csi-address /csi/csi.sock \\
     --controllers provisioner,attacher,resizer,snapshotter \\
-    --leader-election --http-endpoint :9808    # see deploy/controller.yaml
+    --leader-election --http-endpoint :22808    # see deploy/controller.yaml
 
 HTTP paths: /healthz, /livez, /readyz, /registrationz, /metrics. Add ?verbose for details.")]
 pub(crate) struct AgentCommand {

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  csi-identity wait-registered --http-endpoint :9808 --timeout 2m
+  csi-identity wait-registered --http-endpoint :21808 --timeout 2m
   csi-identity wait-registered --state-file /csi/registration.json
 
 Exit codes:
@@ -27,7 +27,7 @@ Exit codes:
   1  not registered within --timeout
   2  no response from the agent within --timeout")]
 pub(crate) struct WaitRegisteredCommand {
-    /// Query the agent at this HTTP address, such as :9808
+    /// Query the agent at this HTTP address, such as :21808
     #[arg(long, value_name = "ADDRESS", required_unless_present = "state_file")]
     http_endpoint: Option<String>,
     /// Read this state file of the agent
@@ -102,7 +102,7 @@ struct RegistrationReport {
 }
 
 /// Requests `/registrationz` from `csi-identity agent` with a minimal HTTP/1.0 client. An address
-/// without a host, such as `:9808`, means localhost.
+/// without a host, such as `:21808`, means localhost.
 async fn query_over_http(address: &str) -> anyhow::Result<RegistrationReport> {
     let localhost = format!("localhost{address}");
     let address = if address.starts_with(':') { &localhost } else { address };

@@ -45,7 +45,7 @@ pub struct AgentOptions {
     /// Write the state of the registration to this file, as JSON
     #[cfg_attr(feature = "clap", arg(long, value_name = "FILE"))]
     pub state_file: Option<PathBuf>,
-    /// Serve health checks and metrics over HTTP on this address, such as :9808
+    /// Serve health checks and metrics over HTTP on this address, such as :21808
     #[cfg_attr(feature = "clap", arg(long, value_name = "ADDRESS"))]
     pub http_endpoint: Option<String>,
     /// Serve the metrics at this HTTP path
