@@ -1,6 +1,7 @@
 """`verify --manifests` on the manifests of this repository."""
 
 import json
+import re
 import shutil
 import subprocess
 import textwrap
@@ -132,7 +133,7 @@ def test_a_probe_that_misses_the_agents_port_is_reported(ours, image, old, new, 
     "edit",
     [
         ("/livez", "/healthz"),
-        ("- name: driver", "- name: driver\n          ports: [{containerPort: 21808}]"),
+        ("port: 21808", "port: 8080"),
         ("- name: driver", "- name: driver\n          envFrom: [{secretRef: {name: settings}}]"),
     ],
 )
@@ -140,6 +141,43 @@ def test_a_probe_that_the_driver_may_serve_itself_gets_only_advice(ours, edit):
     image = "driver\n          image: csi-identity:dev", "driver\n          image: example.org/driver:1"
     _, failed = results(verify(ours, "-", text=guide_manifests(("=:21808", "=:21809"), image, edit)))
     assert list(failed) == ["CSI-ID-324"]
+
+
+@pytest.mark.parametrize("probe", ["livenessProbe", "startupProbe"])
+@pytest.mark.parametrize(("port", "rule"), [(9808, 323), (21808, 323), (22808, 323), (7001, 323), (8080, 324)])
+def test_only_a_known_port_fails_a_probe_and_declaring_the_port_ends_the_finding(ours, probe, port, rule):
+    request = f"{probe}:\n            httpGet: {{path: /livez, port: "
+    image = "driver\n          image: csi-identity:dev", "driver\n          image: example.org/driver:1"
+    edits = [image, ("21808", "7000"), ("22808", "7001"), (f"{request}7000", f"{request}{port}")]
+    _, failed = results(verify(ours, "-", text=guide_manifests(*edits)))
+    assert list(failed) == [f"CSI-ID-{rule}"] and f"declaring port {port}" in failed[f"CSI-ID-{rule}"]
+    declare = "- name: driver", f"- name: driver\n          ports: [{{containerPort: {port}}}]"
+    _, failed = results(verify(ours, "-", text=guide_manifests(*edits, declare)))
+    assert not failed
+
+
+def test_a_copied_upstream_probe_gets_advice_although_its_port_is_declared(ours):
+    image = "driver\n          image: csi-identity:dev", "driver\n          image: example.org/driver:1"
+    declare = "- name: driver", "- name: driver\n          ports: [{containerPort: 9808}]"
+    text = guide_manifests(image, declare, ("/livez, port: 21808", "/healthz, port: 9808"))
+    assert list(results(verify(ours, "-", text=text))[1]) == ["CSI-ID-324"]
+
+
+def test_the_port_of_another_drivers_pod_fails_no_probe(ours):
+    text = guide_manifests(("22808", "8080"), ("port: 21808", "port: 8080"))
+    for image in "example.org/first:1", "example.org/second:1":
+        text = text.replace("driver\n          image: csi-identity:dev", f"driver\n          image: {image}", 1)
+    assert list(results(verify(ours, "-", text=text))[1]) == ["CSI-ID-324"]
+
+
+@pytest.mark.parametrize("port", [20808, 21808, 22808])
+def test_the_guide_gives_the_node_pods_and_the_controller_pods_different_ports(tmp_path, port):
+    shutil.copytree(ROOT / "deploy", tmp_path, dirs_exist_ok=True)
+    lines = blocks(ROOT / "docs/guides/agent.md", "console")[0].replace("PORT=21808", f"PORT={port}").splitlines()
+    script = "\n".join(line.removeprefix("$ ") for line in lines if "kubectl" not in line)
+    subprocess.run(["bash", "-ec", script], cwd=tmp_path, check=True)
+    for name, expected in ("daemonset", port), ("controller", port + 1000):
+        assert set(re.findall(r"\d+808", (tmp_path / f"disk-acme-io/{name}.yaml").read_text())) == {str(expected)}
 
 
 def test_the_probe_of_an_unrelated_container_need_not_reach_the_agent(ours):

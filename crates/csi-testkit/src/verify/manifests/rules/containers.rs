@@ -161,6 +161,9 @@ pub(super) static RULES: &[ManifestCheck] = checks![
 
 const LOCALHOST: [&str; 4] = ["localhost", "127.0.0.1", "[::1]", "::1"];
 
+/// The ports that the agent has had in the manifests of `deploy/`.
+const SHIPPED_AGENT_PORTS: [u16; 3] = [9808, 21808, 22808];
+
 /// The HTTP server that a sidecar runs for health checks or metrics.
 struct HttpListener<'a> {
     workload: &'a Workload<'a>,
@@ -180,6 +183,12 @@ impl HttpListener<'_> {
             .located_at(self.container.spec);
         case.located_at(self.container.argument_with_flag("health-port"))
             .located_at(self.container.argument_with_flag("http-endpoint"))
+    }
+
+    /// Whether this server is the livenessprobe or the agent of a pod that runs the image of `driver`.
+    fn serves_probes_of(&self, driver: &Container<'_>) -> bool {
+        self.sidecar.has_job(Job::LivenessProbe)
+            && self.workload.driver_candidates().any(|sibling| sibling.image == driver.image)
     }
 
     /// Whether two listeners would conflict in one network namespace, because they use the same
@@ -291,6 +300,14 @@ fn probe_port(container: &Container<'_>, request: &Value) -> Option<u16> {
     number.as_u64()?.try_into().ok()
 }
 
+/// Whether a container other than a sidecar has this port in its `ports`.
+fn is_declared(workload: &Workload<'_>, port: u16) -> bool {
+    let containers = workload.containers.iter().filter(|container| container.sidecar.is_none());
+    containers
+        .flat_map(|container| entries(&container.spec["ports"]))
+        .any(|declared| declared["containerPort"] == port)
+}
+
 /// Reports a container's liveness probe if the probe is meant for a sidecar but cannot reach it.
 fn check_probe_reaches_sidecar(
     workload: &Workload<'_>,
@@ -316,13 +333,9 @@ fn check_probe_reaches_sidecar(
     let is_hidden =
         workload.sidecars().any(|(_, sidecar)| listen_address(sidecar) == Setting::Hidden);
     let is_mentioned = workload.containers.iter().any(|other| other.mentions(&port.to_string()));
-    let is_declared =
-        workload.driver_candidates().filter(|driver| driver.sidecar.is_none()).any(|driver| {
-            entries(&driver.spec["ports"]).iter().any(|declared| declared["containerPort"] == port)
-        });
     if is_sidecar && is_hidden {
         findings.not_tested(hidden_flags_reason(workload));
-    } else if is_sidecar && !is_mentioned && !is_declared {
+    } else if is_sidecar && !is_mentioned && !is_declared(workload, port) {
         findings.fail(
             FindingCase::for_container(workload, container).located_at(&request["port"]),
             format!("the probe uses port {port}, on which no container listens"),
@@ -384,6 +397,9 @@ fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> 
             return Some((case("path"), message.into()));
         }
     }
+    if let Some(finding) = find_probe_that_misses_agent(workload, |_, _| true) {
+        return Some(finding);
+    }
     let HttpListener { container, port, .. } = find_unused_liveness_sidecar(workload)?;
     let case = FindingCase::for_container(workload, container);
     Some(match find_probe_with_unknown_port(workload) {
@@ -409,7 +425,12 @@ fn find_probe_with_wrong_port(
     workload: &Workload<'_>,
     by_port: &HashMap<u16, Vec<HttpListener<'_>>>,
 ) -> Option<(FindingCase, String)> {
-    find_probe_that_misses_agent(workload)
+    // On any other port, the driver may serve /livez itself.
+    let is_sidecar_port = |driver: &Container<'_>, port| {
+        let mut listeners = by_port.get(&port).into_iter().flatten();
+        SHIPPED_AGENT_PORTS.contains(&port) || listeners.any(|other| other.serves_probes_of(driver))
+    };
+    find_probe_that_misses_agent(workload, is_sidecar_port)
         .or_else(|| find_probe_with_port_of_other_pod(workload, by_port))
 }
 
@@ -423,13 +444,7 @@ fn find_probe_with_port_of_other_pod(
     let own = find_unused_liveness_sidecar(workload)?;
     let name = if own.sidecar.origin == Implementation::Agent { "agent" } else { "livenessprobe" };
     let (driver, port) = find_probe_with_unknown_port(workload)?;
-    let has_driver = |other: &Workload<'_>| {
-        other.driver_candidates().any(|sibling| sibling.image == driver.image)
-    };
-    let other = by_port
-        .get(&port)?
-        .iter()
-        .find(|other| other.sidecar.has_job(Job::LivenessProbe) && has_driver(other.workload))?;
+    let other = by_port.get(&port)?.iter().find(|other| other.serves_probes_of(driver))?;
     let case =
         FindingCase::for_container(workload, driver).located_at(&liveness_http_get(driver)["port"]);
     Some((
@@ -439,8 +454,11 @@ fn find_probe_with_port_of_other_pod(
 }
 
 /// Finds a driver's liveness or startup probe that asks for `/livez` on another port than the
-/// agent's. Returns the location and the message of the finding.
-fn find_probe_that_misses_agent(workload: &Workload<'_>) -> Option<(FindingCase, String)> {
+/// agent's, if `should_report` accepts that port. Returns the location and the message of the finding.
+fn find_probe_that_misses_agent(
+    workload: &Workload<'_>,
+    should_report: impl Fn(&Container<'_>, u16) -> bool,
+) -> Option<(FindingCase, String)> {
     let listeners = http_listeners(workload);
     let agent =
         listeners.iter().find(|listener| listener.sidecar.origin == Implementation::Agent)?;
@@ -459,19 +477,19 @@ fn find_probe_that_misses_agent(workload: &Workload<'_>) -> Option<(FindingCase,
             let request = &driver.spec[probe]["httpGet"];
             let Some(port) = probe_port(driver, request) else { continue };
             // The driver may serve a port itself if it declares the port, or has it as a setting.
-            let mut declared = entries(&driver.spec["ports"]).iter();
-            let may_be_open = declared.any(|declared| declared["containerPort"] == port)
+            let may_be_open = is_declared(workload, port)
                 || !entries(&driver.spec["envFrom"]).is_empty()
                 || workload.mentioned_words().contains(&port.to_string())
                 || listeners.iter().any(|listener| listener.port == port);
-            if may_be_open || request["path"] != "/livez" {
+            if may_be_open || request["path"] != "/livez" || !should_report(driver, port) {
                 continue;
             }
             let case = FindingCase::for_container(workload, driver).located_at(&request["port"]);
             return Some((
                 case.with_fix("Use the agent's port:", format!("port: {}", agent.port)),
                 format!(
-                    "the {probe} uses port {port}, but the agent listens on port {}",
+                    "the {probe} uses port {port}, but the agent listens on port {}; if the container \
+                     serves /livez itself, declaring port {port} in its `ports` ends this finding",
                     agent.port
                 ),
             ));
@@ -486,11 +504,13 @@ fn liveness_http_get<'a>(container: &Container<'a>) -> &'a Value {
 }
 
 /// Finds a livenessprobe sidecar that no probe calls. An agent also serves metrics, so it counts only
-/// if the driver's probe has an unknown port.
+/// if the driver's probe has an unknown port, other than a declared port for `/livez`.
 fn find_unused_liveness_sidecar<'a>(workload: &'a Workload<'a>) -> Option<HttpListener<'a>> {
     http_listeners(workload).into_iter().find(|listener| {
         let is_meant_for_probe = if listener.sidecar.origin == Implementation::Agent {
-            find_probe_with_unknown_port(workload).is_some()
+            find_probe_with_unknown_port(workload).is_some_and(|(driver, port)| {
+                liveness_http_get(driver)["path"] != "/livez" || !is_declared(workload, port)
+            })
         } else {
             listener.sidecar.jobs == [Job::LivenessProbe]
         };
