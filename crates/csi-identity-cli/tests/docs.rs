@@ -206,8 +206,10 @@ fn cargo_commands_of_the_readme_work() {
     for page in ["README.md", "docs/guides/install.md"] {
         let text = read(page);
         let commands = text.lines().filter_map(|line| line.strip_prefix("$ cargo "));
-        // `cargo test` is skipped, because it would run these tests again.
-        let commands = Vec::from_iter(commands.filter(|command| !command.starts_with("test")));
+        // `cargo test` is skipped, because it would run these tests again. `CRATE@VERSION` is
+        // skipped, because that version is published only after this test has passed.
+        let can_run = |command: &&str| !command.starts_with("test") && !command.contains('@');
+        let commands = Vec::from_iter(commands.filter(can_run));
         assert!(!commands.is_empty(), "{page}");
         for command in commands {
             run_in_shell(&format!("cargo {command}"), &repository_root());
