@@ -11,7 +11,7 @@
 //! documents.read(&std::fs::read_to_string("driver.yaml")?)?;
 //!
 //! let mut options = Options::default();
-//! options.image = "registry.example.org/csi-identity:0.2.0".to_owned();
+//! options.image = "registry.example.org/csi-identity:TAG".to_owned();
 //!
 //! // This validator accepts every value. The CLI passes the parser of `csi-identity agent`
 //! // instead, so that a sidecar stays unchanged if our image would reject its arguments.
