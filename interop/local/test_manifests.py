@@ -163,21 +163,22 @@ def test_a_copied_upstream_probe_gets_advice_although_its_port_is_declared(ours)
     assert list(results(verify(ours, "-", text=text))[1]) == ["CSI-ID-324"]
 
 
-def test_the_port_of_another_drivers_pod_fails_no_probe(ours):
-    text = guide_manifests(("22808", "8080"), ("port: 21808", "port: 8080"))
-    for image in "example.org/first:1", "example.org/second:1":
-        text = text.replace("driver\n          image: csi-identity:dev", f"driver\n          image: {image}", 1)
-    assert list(results(verify(ours, "-", text=text))[1]) == ["CSI-ID-324"]
+def test_the_metrics_port_of_another_pod_fails_no_probe(ours):
+    attacher = "{name: attacher, image: 'csi-attacher:v4.8.0', args: ['--http-endpoint=:8080']}"
+    other = "---\napiVersion: apps/v1\nkind: Deployment\nmetadata: {name: other}\n"
+    other += f"spec:\n  template:\n    spec:\n      containers: [{attacher}]\n"
+    _, failed = results(verify(ours, "-", text=guide_manifests(("port: 21808", "port: 8080")) + other))
+    assert "CSI-ID-323" not in failed and "uses port 8080" in failed["CSI-ID-324"]
 
 
 @pytest.mark.parametrize("port", [20808, 21808, 22808])
-def test_the_guide_gives_the_node_pods_and_the_controller_pods_different_ports(tmp_path, port):
-    shutil.copytree(ROOT / "deploy", tmp_path, dirs_exist_ok=True)
+def test_the_guide_gives_the_node_pods_and_the_controller_pods_different_ports(folder, port):
+    shutil.copytree(ROOT / "deploy", folder, dirs_exist_ok=True)
     lines = blocks(ROOT / "docs/guides/agent.md", "console")[0].replace("PORT=21808", f"PORT={port}").splitlines()
     script = "\n".join(line.removeprefix("$ ") for line in lines if "kubectl" not in line)
-    subprocess.run(["bash", "-ec", script], cwd=tmp_path, check=True)
+    subprocess.run(["bash", "-ec", script], cwd=folder, check=True)
     for name, expected in ("daemonset", port), ("controller", port + 1000):
-        assert set(re.findall(r"\d+808", (tmp_path / f"disk-acme-io/{name}.yaml").read_text())) == {str(expected)}
+        assert set(re.findall(r"\d+808", (folder / f"disk-acme-io/{name}.yaml").read_text())) == {str(expected)}
 
 
 def test_the_probe_of_an_unrelated_container_need_not_reach_the_agent(ours):

@@ -185,12 +185,6 @@ impl HttpListener<'_> {
             .located_at(self.container.argument_with_flag("http-endpoint"))
     }
 
-    /// Whether this server is the livenessprobe or the agent of a pod that runs the image of `driver`.
-    fn serves_probes_of(&self, driver: &Container<'_>) -> bool {
-        self.sidecar.has_job(Job::LivenessProbe)
-            && self.workload.driver_candidates().any(|sibling| sibling.image == driver.image)
-    }
-
     /// Whether two listeners would conflict in one network namespace, because they use the same
     /// port and address.
     fn overlaps(&self, other: &Self) -> bool {
@@ -397,7 +391,7 @@ fn find_useless_probe(workload: &Workload<'_>) -> Option<(FindingCase, String)> 
             return Some((case("path"), message.into()));
         }
     }
-    if let Some(finding) = find_probe_that_misses_agent(workload, |_, _| true) {
+    if let Some(finding) = find_probe_that_misses_agent(workload, |_| true) {
         return Some(finding);
     }
     let HttpListener { container, port, .. } = find_unused_liveness_sidecar(workload)?;
@@ -426,9 +420,10 @@ fn find_probe_with_wrong_port(
     by_port: &HashMap<u16, Vec<HttpListener<'_>>>,
 ) -> Option<(FindingCase, String)> {
     // On any other port, the driver may serve /livez itself.
-    let is_sidecar_port = |driver: &Container<'_>, port| {
+    let is_sidecar_port = |port| {
         let mut listeners = by_port.get(&port).into_iter().flatten();
-        SHIPPED_AGENT_PORTS.contains(&port) || listeners.any(|other| other.serves_probes_of(driver))
+        SHIPPED_AGENT_PORTS.contains(&port)
+            || listeners.any(|other| other.sidecar.has_job(Job::LivenessProbe))
     };
     find_probe_that_misses_agent(workload, is_sidecar_port)
         .or_else(|| find_probe_with_port_of_other_pod(workload, by_port))
@@ -444,7 +439,13 @@ fn find_probe_with_port_of_other_pod(
     let own = find_unused_liveness_sidecar(workload)?;
     let name = if own.sidecar.origin == Implementation::Agent { "agent" } else { "livenessprobe" };
     let (driver, port) = find_probe_with_unknown_port(workload)?;
-    let other = by_port.get(&port)?.iter().find(|other| other.serves_probes_of(driver))?;
+    let has_driver = |other: &Workload<'_>| {
+        other.driver_candidates().any(|sibling| sibling.image == driver.image)
+    };
+    let other = by_port
+        .get(&port)?
+        .iter()
+        .find(|other| other.sidecar.has_job(Job::LivenessProbe) && has_driver(other.workload))?;
     let case =
         FindingCase::for_container(workload, driver).located_at(&liveness_http_get(driver)["port"]);
     Some((
@@ -457,7 +458,7 @@ fn find_probe_with_port_of_other_pod(
 /// agent's, if `should_report` accepts that port. Returns the location and the message of the finding.
 fn find_probe_that_misses_agent(
     workload: &Workload<'_>,
-    should_report: impl Fn(&Container<'_>, u16) -> bool,
+    should_report: impl Fn(u16) -> bool,
 ) -> Option<(FindingCase, String)> {
     let listeners = http_listeners(workload);
     let agent =
@@ -481,7 +482,7 @@ fn find_probe_that_misses_agent(
                 || !entries(&driver.spec["envFrom"]).is_empty()
                 || workload.mentioned_words().contains(&port.to_string())
                 || listeners.iter().any(|listener| listener.port == port);
-            if may_be_open || request["path"] != "/livez" || !should_report(driver, port) {
+            if may_be_open || request["path"] != "/livez" || !should_report(port) {
                 continue;
             }
             let case = FindingCase::for_container(workload, driver).located_at(&request["port"]);
