@@ -240,6 +240,7 @@ def test_a_journal_is_not_replayed_against_multi_mount_protection(node, disk):
     assert image.read_bytes()[features] & needs_recovery
 
 
+@pytest.mark.skipif(linux.is_before(5, 11), reason="Linux 5.10 refuses to shrink the loop device for the power cut")
 def test_fast_commits_are_replayed_after_a_power_cut(node, disk):
     volume = node.create(size=64 * MIB)
     image = disk.path / f"volumes/{volume.name}.img"

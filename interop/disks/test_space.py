@@ -18,6 +18,7 @@ from disks.linux import GIB, MIB
 from disks.node import overwrite, together
 from disks.waiting import soon
 
+# On Linux 5.10, the cases with Btrfs can fail, because a full Btrfs pool can refuse writes to a thick volume there.
 REFLINKS = pytest.mark.parametrize("fs", ["xfs", "btrfs"])
 
 

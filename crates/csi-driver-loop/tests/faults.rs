@@ -208,6 +208,7 @@ async fn node_publish_of_a_read_write_once_pod_volume_succeeds_even_if_propagati
     }
 }
 
+// This test fails on Linux 5.10, whose full Btrfs refuses writes even without copy-on-write.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn overwriting_data_in_a_preallocated_volume_succeeds_even_if_its_btrfs_disk_is_full() {

@@ -69,7 +69,7 @@ async fn the_image_file_of_a_preallocated_volume_has_no_holes_after_an_online_ex
         thread::sleep(Duration::from_millis(100));
     }
     let holes = || GIB - fs::metadata(node.image(&volume)).unwrap().blocks().cast_signed() * 512;
-    assert!(holes() <= 0, "{} bytes are holes", holes());
+    assert!(holes() <= 0, "{} bytes are holes; {OLD_KERNEL_HOLES}", holes());
 }
 
 #[tokio::test]

@@ -45,6 +45,8 @@ use tonic::{Code, Status};
 
 /// How long a test waits for the driver before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The reason why the tests of a thick volume's holes cannot pass on Linux 5.10.
+const OLD_KERNEL_HOLES: &str = "before Linux 5.19, a loop device punches holes in thick volumes";
 const MIB: i64 = 1 << 20;
 /// The file that has the name of a replaced program until the driver runs the replacement.
 const UNUSED_TOOL_FILE: &str = "unused-tool";

@@ -31,7 +31,7 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
         fs::remove_file(&file).unwrap();
         run("sync", &["--file-system", &staged]);
         let trim = command("fstrim").arg(&staged).output().unwrap();
-        assert_eq!(trim.status.success(), thin, "{trim:?}");
+        assert_eq!(trim.status.success(), thin, "{trim:?}; {OLD_KERNEL_HOLES}");
         let allocated_bytes = allocated_bytes(&node, &volume);
         assert!(
             if thin { allocated_bytes < 16 * MIB } else { allocated_bytes >= 64 * MIB },
@@ -69,7 +69,7 @@ async fn the_driver_reallocates_holes_punched_in_the_image_file_of_a_staged_prea
     node.stage(&volume, block_capability()).await.unwrap();
     let device = node.device(&volume);
     run("mkfs.ext4", &["-q", &device]);
-    assert!(allocated_bytes(&node, &volume) >= 64 * MIB);
+    assert!(allocated_bytes(&node, &volume) >= 64 * MIB, "{OLD_KERNEL_HOLES}");
     // Older kernels punch holes even with discards turned off. In the second round, a restarted
     // driver has to fill the holes of a volume that the previous driver has attached.
     for _ in 0..2 {

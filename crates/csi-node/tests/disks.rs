@@ -345,7 +345,8 @@ async fn node_unstage_tells_the_driver_which_device_to_detach_even_if_the_driver
         service.unstage(request.clone()).await.unwrap();
     }
     let device = Some(PathBuf::from(&node.devices[0]));
-    assert_eq!(*released.lock(), [device.clone(), device, None]);
+    let reason = "the retry needs `diskseq`, which Linux lacks before 5.15";
+    assert_eq!(*released.lock(), [device.clone(), device, None], "{reason}");
 }
 
 #[tokio::test]

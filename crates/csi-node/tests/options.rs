@@ -44,7 +44,9 @@ async fn read_only_many_volume_is_mounted_without_disk_writes_even_if_it_has_jou
         node.set_options(&format!("{options},sunit=3,sb=7"));
         assert_eq!(node.stage().await.unwrap_err().code(), Code::InvalidArgument);
         node.set_options(if fs_type == "xfs" { "sunit=8" } else { "sb=7" });
-        assert_fails(node.stage().await, Code::InvalidArgument, "does not mount with");
+        let staged = node.stage().await;
+        assert!(staged.is_err(), "this cannot pass on Linux 5.10, which ignores the wrong sb=7");
+        assert_fails(staged, Code::InvalidArgument, "does not mount with");
         assert_eq!(node.sh("cksum image"), before);
     }
 }
