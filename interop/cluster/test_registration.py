@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 import time
+from datetime import datetime
 
 import pytest
 
@@ -158,6 +159,7 @@ def test_driver_and_agent_in_a_daemonset():
     kubectl(f"rollout restart {deployment.DAEMON_SET}")
     until("the old pod goes", lambda: not is_registered(NAME))
     expect("`kubectl rollout restart`")
+    kubectl(f"rollout status {deployment.DAEMON_SET} --timeout=60s")
     kubelet.stop()
     kubelet.delete_csinode()
     cluster.stop_part("apiserver")
@@ -175,11 +177,22 @@ def test_driver_and_agent_in_a_daemonset():
     shutil.rmtree(cluster.KUBELET / "plugins" / NAME)
     until("the agent exits", lambda: not is_registered(NAME), 60)
     until("the driver is registered in its new directory", lambda: is_registered(NAME), 120)
+    # `rollout status` alone can succeed too early. After the API server's restart, the DaemonSet's controller can
+    # have an outdated pod for most of a minute. A surge immediately replaces a pod that is not ready.
+    until("the pod stays ready", has_stayed_ready, 60)
     kubectl(f"rollout status {deployment.DAEMON_SET} --timeout=60s")
     if not cluster.version.is_before("1.22"):
         expect_surge_to_wait()
     kubectl("delete -f -", input=manifest)
     until("the driver is gone", lambda: not kubelet.drivers(), 60)
+
+
+def has_stayed_ready():
+    """Whether the pod has been ready for 5 s. A restarted driver is briefly ready before its startupProbe counts."""
+    [pod] = cluster.api(f"/api/v1/namespaces/{deployment.NAMESPACE}/pods")["items"]
+    [ready] = [condition for condition in pod["status"]["conditions"] if condition["type"] == "Ready"]
+    since = datetime.fromisoformat(ready["lastTransitionTime"]).timestamp()
+    return ready["status"] == "True" and time.time() - since > 5
 
 
 def expect_surge_to_wait():
