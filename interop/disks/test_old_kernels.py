@@ -59,7 +59,7 @@ def test_unpublishing_the_only_visible_mount_of_a_directory_neither_syncs_nor_re
     # This process has the node's own mount, which the driver cannot see.
     command = ["unshare", "--mount", "sh", "-c", 'echo; read _; findmnt -no FS-OPTIONS "$0"', root]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
-        holder.stdout.readline()
+        assert holder.stdout and holder.stdout.readline()
         linux.run("mount", "--mkdir", "--bind", root / "directory", node.client.target_path(volume))
         linux.unmount(root)
         log = log_of(node, unpublish, node, volume)
