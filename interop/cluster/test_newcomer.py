@@ -60,12 +60,14 @@ def test_inline_volume_of_the_example():
     assert driver.wait() == 0
 
 
-def test_manifests_in_the_readme_of_csi_driver_loop():
+@pytest.mark.parametrize("storage_class", ["loop", "loop-xfs"])
+def test_manifests_in_the_readme_of_csi_driver_loop(storage_class):
     examples = blocks(LOOP_PAGE, "yaml")
     for values in (it for it in examples if "apiVersion:" not in it):
         (cluster.WORK / "values.yaml").write_text(values)
         cluster.helm("template", "loop", loop.CHART, f"--values={cluster.WORK}/values.yaml")
     manifest = "---\n".join(it for it in examples if "apiVersion:" in it)
+    manifest = manifest.replace("storageClassName: loop", f"storageClassName: {storage_class}")
     cluster.import_images(manifest)
     kubectl("apply -f -", input=manifest)
     kubectl("wait --for=condition=Ready pod --all --timeout=120s")
