@@ -156,6 +156,14 @@ def test_only_a_known_port_fails_a_probe_and_declaring_the_port_ends_the_finding
     assert not failed
 
 
+@pytest.mark.parametrize(("ports", "rules"), [("[]", ["CSI-ID-323"]), ("[{containerPort: 9808}]", [])])
+def test_a_probe_may_use_a_port_that_another_container_of_its_pod_declares(ours, ports, rules):
+    image = "driver\n          image: csi-identity:dev", "driver\n          image: example.org/driver:1"
+    sibling = "- name: agent", f"- {{name: health, image: health, ports: {ports}}}\n        - name: agent"
+    text = guide_manifests(image, sibling, ("port: 21808", "port: 9808"))
+    assert list(results(verify(ours, "-", text=text))[1]) == rules
+
+
 def test_a_copied_upstream_probe_gets_advice_although_its_port_is_declared(ours):
     image = "driver\n          image: csi-identity:dev", "driver\n          image: example.org/driver:1"
     declare = "- name: driver", "- name: driver\n          ports: [{containerPort: 9808}]"
