@@ -140,15 +140,18 @@ def released_cli(release: str) -> Path:
 
 
 def released(release: str, program: str, *selection: str) -> Path:
-    """Builds a program of a release as its own users do, unless it has been built before."""
+    """Builds a program of a release, unless it has been built before.
+
+    The build is not optimized, because the part `upgrade` has to build all releases within the time limit of one job.
+    """
     source, target = BUILT / release, TARGET / "releases"
     if not (source / program).exists():
         source.mkdir(exist_ok=True)
         archive = subprocess.run(["git", "archive", release], cwd=ROOT, stdout=subprocess.PIPE, check=True)
         # With the old file times, cargo would take the build of one release for that of another.
         subprocess.run(["tar", "--extract", "--touch"], cwd=source, input=archive.stdout, check=True)
-        command = ["cargo", "build", "--quiet", "--locked", "--release", *selection]
-        subprocess.run([*command, f"--target-dir={target}"], cwd=source, check=True)
+        command = ["cargo", "build", "--quiet", "--locked", "--release", "--config=profile.release.opt-level=0"]
+        subprocess.run([*command, *selection, f"--target-dir={target}"], cwd=source, check=True)
         shutil.copy(target / "release" / program, source)
     return source / program
 
