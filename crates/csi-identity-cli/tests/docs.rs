@@ -22,7 +22,10 @@ fn run_in_shell(commands: &str, directory: &Path) -> String {
     symlink(binary_path(), node.path().join("csi-identity")).unwrap();
     let commands = commands.replace("9808", &free_port().to_string()).replace("/tmp/node", &path);
     let mut shell = isolated_command("timeout");
-    if commands.contains("cargo") {
+    let builds = commands.contains("cargo");
+    // An optimized build without a cache can take more than ten minutes.
+    let limit = if builds { "30m" } else { "10m" };
+    if builds {
         // A build needs the user's toolchain, registry and proxy, which many variables configure.
         let is_for_driver = |name: &str| {
             name.starts_with("CSI_")
@@ -33,7 +36,7 @@ fn run_in_shell(commands: &str, directory: &Path) -> String {
         );
     }
     let output = shell
-        .args(["--kill-after=1", "600", "bash", "-e", "-c"])
+        .args(["--kill-after=1", limit, "bash", "-e", "-c"])
         .arg(format!("trap 'kill $(jobs -p) 2>/dev/null || :; wait' EXIT\n{commands}"))
         .env("PATH", format!("{path}:{}", std::env::var("PATH").unwrap()))
         .env("CARGO_INSTALL_ROOT", &path)
@@ -44,6 +47,7 @@ fn run_in_shell(commands: &str, directory: &Path) -> String {
         .unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_ne!(output.status.code(), Some(124), "timed out: {commands}\n{stdout}\n{stderr}");
     assert!(output.status.success(), "{commands}\n{stdout}\n{stderr}");
     stdout
 }
