@@ -1,4 +1,4 @@
-"""Tests that the driver reports an expansion as successful only after the new size is synced to the disk."""
+"""Tests that the driver relies on a new image or a new size only after it is synced to the disk."""
 
 import os
 import signal
@@ -7,9 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from disks.client import code
 from disks.host import ROOT
 from disks.linux import MIB
+from disks.node import together
 from disks.waiting import soon
 
 
@@ -26,23 +29,34 @@ def start_with_raw_volume(node):
     return disk, volume, ROOT / f"mnt/slow/volumes/{volume.name}.img"
 
 
-@contextmanager
 def skipped_fsync(node, image, signal_name):
     """Uses strace to skip the driver's next fsync of the file `image`: the call returns success but syncs nothing.
 
     At that call, strace also sends the driver the signal `signal_name`, such as "STOP" or "KILL". Yields the path of
     strace's log file.
     """
+    injection = f"--inject=fsync:retval=0:signal={signal_name}:when=1"
+    return traced(node, "--trace=fsync", f"--trace-path={image}", injection)
+
+
+@contextmanager
+def traced(node, *options):
+    """Attaches strace with the given options to the driver, and yields the path of strace's log file."""
     pid, log = node.process.pid, node.log.with_name("fsyncs")
-    options = ["--trace=fsync", f"--trace-path={image}", f"--inject=fsync:retval=0:signal={signal_name}:when=1"]
     with subprocess.Popen(["strace", "-f", "-q", *options, "-o", log, "-p", str(pid)]) as tracer:
         try:
-            statuses = [thread / "status" for thread in Path(f"/proc/{pid}/task").iterdir()]
-            assert soon(lambda: not any(file.exists() and "TracerPid:\t0" in file.read_text() for file in statuses))
+            assert soon(lambda: not any(map(is_untraced, Path(f"/proc/{pid}/task").iterdir())))
             yield log
         finally:
             # Use SIGKILL, because after SIGTERM strace can wait forever to detach from a driver that is exiting.
             tracer.kill()
+
+
+def is_untraced(thread):
+    try:
+        return "TracerPid:\t0" in (thread / "status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def test_an_expansion_fails_if_btrfs_reports_a_successful_fsync_after_it_has_lost_the_change(node):
@@ -66,3 +80,60 @@ def test_the_retry_of_an_expansion_that_was_killed_before_its_fsync_survives_a_p
     node.reboot(cut_power=True)
     disk.mount(ROOT / "mnt/slow")
     assert image.stat().st_size == 16 * MIB
+
+
+def test_a_creation_can_be_retried_if_its_fsync_fails_while_another_call_saves_the_disk_record(node):
+    _, _, image = start_with_raw_volume(node)
+    directory = image.parent
+    volumes = [node.volume("slow", fs=None, size=MIB) for _ in range(3)]
+    # A call reads `disk-id` after it has looked for a failed fsync, and before it saves the disk record.
+    slow_saves = [f"--trace-path={directory.with_name('disk-id')}", "--inject=read:delay_enter=150ms"]
+    with traced(node, f"--trace-path={directory}", "--inject=fsync:error=EIO", *slow_saves):
+        assert "OK" not in together(node.client.create, volumes)
+        node.kill()
+    unsynced = [file for volume in volumes for file in directory.glob(f"{volume.name}.*")]
+    assert unsynced
+    for file in unsynced:
+        file.unlink()
+    node.start()
+    for volume in volumes:
+        node.client.create(volume)
+
+
+def test_a_creation_can_be_retried_if_the_disk_loses_the_files_during_their_fsync(node):
+    _, _, image = start_with_raw_volume(node)
+    volume = node.volume("slow", fs=None, size=MIB)
+    options = [f"--trace-path={image.parent}", "--inject=fsync:delay_enter=600s"]
+    with ThreadPoolExecutor() as threads, traced(node, *options):
+        threads.submit(code, node.client.create, volume)
+        assert soon(lambda: node.gauge("volumes", "slow") == 2)
+        for file in image.parent.glob(f"{volume.name}.*"):
+            file.unlink()
+        assert soon(lambda: node.gauge("volumes", "slow") == 1)
+        node.process.kill()
+    node.kill()
+    node.start()
+    node.client.create(volume)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_retry_of_a_creation_succeeds_only_after_a_successful_fsync(node, is_lost):
+    _, old_volume, image = start_with_raw_volume(node)
+    volume = node.volume("slow", fs=None, size=MIB)
+
+    def lose_files():
+        node.kill()
+        for extension in ("img", "json"):
+            image.with_name(f"{volume.name}.{extension}").unlink()
+        node.start()
+
+    with traced(node, f"--trace-path={image.parent}", "--inject=fsync:error=EIO"):
+        assert code(node.client.create, volume) == "UNAVAILABLE"
+        # The pool opens again, and finds the new files in the kernel's cache.
+        assert soon(lambda: code(node.client.create, old_volume) == "OK")
+        assert code(node.client.create, volume) == "UNAVAILABLE"
+    if is_lost:
+        lose_files()
+    node.client.create(volume)
+    lose_files()
+    assert "is missing" in node.refusal(volume)

@@ -240,6 +240,12 @@ impl ImageDir {
         self.has_failed_sync.load(Ordering::SeqCst)
     }
 
+    /// Syncs the directory, but does not count a failure for
+    /// [`has_failed_sync`](Self::has_failed_sync), so the pool stays open.
+    pub(crate) fn try_sync(&self) -> Result<(), Status> {
+        sync_changes(self.dir.handle()).at(self.dir.display_path())
+    }
+
     /// Returns whether the directory contains no file, not even an unfinished image.
     pub(crate) fn is_empty(&self) -> Result<bool, Status> {
         Ok(self.dir.read_dir().at(self.dir.display_path())?.next().is_none())
@@ -280,9 +286,6 @@ impl ImageDir {
     pub(crate) fn recover(&self) -> Result<(), Status> {
         make_private(&self.dir);
         self.clean_up_temporary_files()?;
-        // A call may have been killed before its sync, and its retry finds nothing left to do. An
-        // error is ignored, because a disk that has turned read-only must still serve its data.
-        _ = self.dir.handle().sync_all();
         for file in self.file_names()? {
             let problem = match file.rsplit_once('.') {
                 Some((name, "img")) if is_present(&self.file_path(name, "json")) => None,
@@ -613,7 +616,7 @@ impl ImageDir {
 
     /// Syncs the directory, so that a crash of the machine cannot undo renames and removals.
     fn sync(&self) -> Result<(), Status> {
-        let result = sync_changes(self.dir.handle()).at(self.dir.display_path());
+        let result = self.try_sync();
         self.has_failed_sync.fetch_or(result.is_err(), Ordering::SeqCst);
         result
     }

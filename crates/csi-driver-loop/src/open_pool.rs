@@ -198,6 +198,7 @@ impl OpenPool {
             });
         }
         pool.index.update()?;
+        pool.index.sync_interrupted_calls(observed.disk_record());
         pool.index.assume_own_writes(observed.disk_record());
         pool.make_images_private();
         pool.recover_devices(observed, has_legacy_freeze)?;

@@ -348,7 +348,10 @@ impl PoolSet {
         let mut unavailable_pools = Vec::new();
         for pool in &open_pools {
             match look_up(pool, kind, name, self.has_single_pool()) {
-                PoolLookup::Complete(image) => return Ok(Some(image.id)),
+                PoolLookup::Complete(image) => {
+                    pool.finish_creation(kind, name)?;
+                    return Ok(Some(image.id));
+                }
                 PoolLookup::Damaged(error) => return Err(error),
                 PoolLookup::NotFound => {}
                 PoolLookup::Unavailable(_) => unavailable_pools.push(pool.name.clone()),

@@ -63,6 +63,18 @@ impl OpenPool {
         result
     }
 
+    /// Syncs an existing image if its creation may not have reached the disk. Fails with
+    /// UNAVAILABLE if the sync fails, so that Kubernetes repeats the creation.
+    pub(crate) fn finish_creation(&self, kind: ImageKind, name: &str) -> Result<(), Status> {
+        if !self.index.is_unsynced(kind, name) {
+            return Ok(());
+        }
+        self.check_still_valid()?;
+        self.images(kind).try_sync().map_err(|error| Status::unavailable(error.message()))?;
+        self.index.mark_synced(kind, name);
+        self.commit()
+    }
+
     /// Reserves the disk space for a new image. Returns the reservation, and the reason why the
     /// image has to be a full copy of its source, if there is such a reason.
     fn reserve_for(
@@ -134,7 +146,7 @@ impl OpenPool {
         let result = self.images(kind).create(name, metadata, fill);
         self.index.refresh(kind, name);
         if result.is_ok() {
-            self.index.count_change();
+            self.index.mark_synced(kind, name);
         }
         result
     }

@@ -14,7 +14,8 @@
 //! - **Complete:** both files are readable, and the image file has its full size.
 //! - **Missing:** the image was complete or attached, but somebody has removed or damaged its
 //!   files.
-//! - **Incomplete:** the image file exists, but has never been seen complete.
+//! - **Incomplete:** the image file exists, but has never been seen complete, or its creation may
+//!   not have reached the disk.
 //!
 //! A volume also has an [`AttachState`], which `devices.rs` explains.
 //!
@@ -141,6 +142,8 @@ struct IndexedImage {
     /// Whether the last two reads of the image's files had the same result. If they did not,
     /// another process may still be writing the files.
     is_stable: bool,
+    /// Whether the image is new, and may exist only in the kernel's cache.
+    is_unsynced: bool,
 }
 
 impl ImageKey {
@@ -188,6 +191,32 @@ impl ImageIndex {
     pub(super) fn last_complete_size(&self, kind: ImageKind, name: &str) -> Option<u64> {
         let last_complete = self.with_image(kind, name, |image| image.last_complete).flatten()?;
         Some(last_complete.size)
+    }
+
+    /// Returns whether an image is new, and may exist only in the kernel's cache.
+    pub(super) fn is_unsynced(&self, kind: ImageKind, name: &str) -> bool {
+        self.with_image(kind, name, |image| image.is_unsynced).unwrap_or(false)
+    }
+
+    /// Records that the creation of an image has reached the disk.
+    pub(super) fn mark_synced(&self, kind: ImageKind, name: &str) {
+        if let Some(image) = self.state.lock().images.get_mut(&ImageKey::new(kind, name)) {
+            image.is_unsynced = false;
+        }
+        self.count_change();
+    }
+
+    /// Syncs the directories of a newly opened pool, because a call may have ended before its sync.
+    ///
+    /// A failure is no error, because a disk that has turned read-only must still serve its data.
+    /// The images that `record` lists as incomplete then count as unsynced.
+    pub(super) fn sync_interrupted_calls(&self, record: Option<&DiskRecord>) {
+        let has_failed = self.image_dirs.each_ref().map(|images| images.try_sync().is_err());
+        for (key, image) in &mut self.state.lock().images {
+            let recorded = || record?.image_state(&key.to_record_key());
+            image.is_unsynced =
+                has_failed[key.kind as usize] && recorded() == Some(ImageState::Incomplete);
+        }
     }
 
     /// Returns which kind of process has made the last write to an image.
@@ -349,7 +378,8 @@ impl ImageIndex {
         let mut state = self.state.lock();
         let key = ImageKey::new(kind, name);
         let is_being_created = state.announced.contains_key(&key);
-        let image = state.images.entry(key.clone()).or_default();
+        let new_image = IndexedImage { is_unsynced: is_being_created, ..IndexedImage::default() };
+        let image = state.images.entry(key.clone()).or_insert(new_image);
         let has_changed = image.set_entry(name, entry);
         let is_attached = matches!(image.attach_state, AttachState::Attached(_));
         if is_being_created || is_attached || image.attach_state == AttachState::Attaching {
@@ -635,8 +665,10 @@ impl IndexedImage {
         match (self.attach_state, self.last_complete) {
             (AttachState::Attaching | AttachState::Attached(_), _) => ImageState::Attached,
             (AttachState::Unconfirmed, _) => ImageState::Unconfirmed,
-            (AttachState::Idle, Some(last)) => ImageState::Idle(last.size, last.modified),
-            (AttachState::Idle, None) => ImageState::Incomplete,
+            (AttachState::Idle, Some(last)) if !self.is_unsynced => {
+                ImageState::Idle(last.size, last.modified)
+            }
+            (AttachState::Idle, _) => ImageState::Incomplete,
         }
     }
 }
