@@ -38,6 +38,28 @@ jobs:
         uses: ./.github/actions/logs
         with: {name: scheduled}
 
+  repeat-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with: {persist-credentials: false}
+      - run: scripts/runner rust
+      - run: scripts/runner as-root scripts/repeat-tests --rounds 9 --threads 8 --threads 32 --threads 1
+
+  rehearsal:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with: {persist-credentials: false}
+      - name: Make room for the builds
+        run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
+      - run: scripts/runner rust
+      # Helm comes with the runner.
+      - run: scripts/runner install buildah crun debian-archive-keyring debootstrap musl-tools skopeo
+      - run: scripts/runner as-root scripts/release/rehearse
+
   kernel:
     name: Linux 6.12
     runs-on: ubuntu-24.04
