@@ -1,4 +1,4 @@
-"""Tests that the driver relies on a new image or a new size only after it is synced to the disk."""
+"""Tests that the driver reports images and their sizes correctly if a sync fails or is interrupted."""
 
 import os
 import signal
@@ -137,3 +137,12 @@ def test_the_retry_of_a_creation_succeeds_only_after_a_successful_fsync(node, is
     node.client.create(volume)
     lose_files()
     assert "is missing" in node.refusal(volume)
+
+
+def test_the_lists_have_the_images_that_a_failed_btrfs_omits_from_its_directories(node):
+    _, volume, image = start_with_raw_volume(node)
+    snapshot = node.take_snapshot(volume)
+    paths = [f"--trace-path={image.parent.with_name(name)}" for name in ("volumes", "snapshots")]
+    with traced(node, *paths, "--inject=getdents64:retval=0"):
+        assert list(node.client.volume_ids()) == [volume.id]
+        assert list(node.client.snapshot_ids()) == [snapshot.id]

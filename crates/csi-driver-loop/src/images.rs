@@ -25,7 +25,7 @@ pub(crate) mod btrfs;
 pub(crate) mod metadata;
 pub(crate) mod writers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, DirEntryExt, MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -423,10 +423,15 @@ impl ImageDir {
     }
 
     /// Returns all undamaged images in the directory, sorted by name.
-    pub(crate) fn list(&self) -> Result<Vec<Image>, Status> {
+    ///
+    /// The function also looks up each of `known_names`, because after a disk error, Btrfs omits
+    /// recent files from a directory's listing without an error.
+    pub(crate) fn list(&self, known_names: &[String]) -> Result<Vec<Image>, Status> {
+        let files = self.file_names()?;
+        let mut names = BTreeSet::from_iter(known_names.iter().map(String::as_str));
+        names.extend(files.iter().filter_map(|file| file.strip_suffix(".json")));
         let mut images = Vec::new();
-        for file in self.file_names()? {
-            let Some(name) = file.strip_suffix(".json") else { continue };
+        for name in names {
             match self.get(name) {
                 Ok(Some(image)) => images.push(image),
                 Ok(None) => {}
@@ -435,7 +440,6 @@ impl ImageDir {
                 }
             }
         }
-        images.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(images)
     }
 

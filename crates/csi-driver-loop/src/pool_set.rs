@@ -244,7 +244,7 @@ impl PoolSet {
             let mut images = Vec::new();
             for pool in &open_pools {
                 pool.check_still_valid()?;
-                images.extend(pool.images(kind).list()?);
+                images.extend(pool.images(kind).list(&pool.index.names(kind))?);
             }
             Ok(images)
         })

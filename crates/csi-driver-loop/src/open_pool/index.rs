@@ -180,6 +180,12 @@ impl ImageIndex {
         self.state.lock().images.contains_key(&ImageKey::new(kind, name))
     }
 
+    /// Returns the names of the volumes or snapshots in the pool's in-memory list.
+    pub(crate) fn names(&self, kind: ImageKind) -> Vec<String> {
+        let state = self.state.lock();
+        state.images.keys().filter(|key| key.kind == kind).map(|key| key.name.clone()).collect()
+    }
+
     /// Returns the last known state of an image whose files somebody has removed or damaged.
     /// Returns `None` for any other image.
     pub(crate) fn missing_image_state(&self, kind: ImageKind, name: &str) -> Option<ImageState> {
