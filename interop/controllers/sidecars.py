@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from controllers.control_plane import KUBECONFIG, OURS
+from controllers.control_plane import HIGH_PRIORITY, KUBECONFIG, OURS
 from harness.processes import BUILT, Argument, Process
 
 RESTART_DELAY = 2
@@ -23,7 +23,9 @@ class Container:
         # The (time, exit code) of each exit of the process, except an exit that `stop` caused. A negative code means
         # that a signal ended the process, such as -9 for SIGKILL.
         self.exits: list[tuple[float, int]] = []
-        self._command = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', pod, *command]
+        # With a lower priority than the control plane, a leader on a busy machine waits so long for the CPU that it
+        # loses its Leases.
+        self._command = [*HIGH_PRIORITY, "unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', pod, *command]
         self._environment = {"PATH": os.defpath, "POD_NAME": pod, **environment}
         self._lock, self._is_stopped = threading.Lock(), False
         self._process = self._start()
