@@ -280,7 +280,11 @@ impl Driver {
             LosesOwners => "cp -aT --no-preserve=ownership $1/data $2/data",
             LosesTimes => "cp -aT --no-preserve=timestamps $1/data $2/data",
             // The copy is as slow as in real storage, so that a check can see the incomplete copy.
-            OkWhileCopying | DoneBeforeCopy => {
+            // The copy must still run when verify has mounted the volume, also on a busy machine.
+            OkWhileCopying => {
+                "[ -f $1/data ] || mkdir $2/data; touch $2/done; sleep 3; cp -aT $1/data $2/data"
+            }
+            DoneBeforeCopy => {
                 "[ -f $1/data ] || mkdir $2/data; touch $2/done; sleep 0.5; cp -aT $1/data $2/data"
             }
             FuseInContainer => "sleep 0.3; cp -aT $1/data $2/data",
