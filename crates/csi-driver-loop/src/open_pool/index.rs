@@ -214,7 +214,7 @@ impl ImageIndex {
 
     /// Syncs the directories of a newly opened pool, because a call may have ended before its sync.
     ///
-    /// A failure is no error, because a disk that has turned read-only must still serve its data.
+    /// An error is ignored, because a disk that has turned read-only must still serve its data.
     /// The images that `record` lists as incomplete then count as unsynced.
     pub(super) fn sync_interrupted_calls(&self, record: Option<&DiskRecord>) {
         let has_failed = self.image_dirs.each_ref().map(|images| images.try_sync().is_err());
