@@ -1,4 +1,4 @@
-"""Tests that the driver reports images and their sizes correctly if a sync fails or is interrupted."""
+"""Tests that the driver reports images and their sizes correctly if I/O fails or is interrupted."""
 
 import os
 import signal
@@ -146,3 +146,14 @@ def test_the_lists_have_the_images_that_a_failed_btrfs_omits_from_its_directorie
     with traced(node, *paths, "--inject=getdents64:retval=0"):
         assert list(node.client.volume_ids()) == [volume.id]
         assert list(node.client.snapshot_ids()) == [snapshot.id]
+
+
+def test_the_list_omits_an_unreadable_volume_only_if_its_disk_is_readable(node):
+    node.pools["slow"] = "mnt/slow"
+    disk = node.add_disk("mnt/slow")
+    node.start()
+    unreadable, readable = node.create("slow"), node.create("slow")
+    with traced(node, f"--trace-path={ROOT}/mnt/slow/volumes/{unreadable.name}.json", "--inject=read:error=EIO"):
+        assert node.client.volume_ids() == {readable.id}
+        disk.die(silently=True)
+        assert code(node.client.volume_ids) == "UNAVAILABLE"

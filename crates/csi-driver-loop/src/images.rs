@@ -38,7 +38,7 @@ use csi_node::At;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use self::metadata::ImageMetadata;
 use crate::filesystem::FsType;
@@ -426,7 +426,14 @@ impl ImageDir {
     ///
     /// The function also looks up each of `known_names`, because after a disk error, Btrfs omits
     /// recent files from a directory's listing without an error.
-    pub(crate) fn list(&self, known_names: &[String]) -> Result<Vec<Image>, Status> {
+    ///
+    /// After an I/O error, `check_disk` must fail if the whole disk has failed. If it succeeds, the
+    /// function omits only the unreadable image.
+    pub(crate) fn list(
+        &self,
+        known_names: &[String],
+        check_disk: impl Fn() -> Result<(), Status>,
+    ) -> Result<Vec<Image>, Status> {
         let files = self.file_names()?;
         let mut names = BTreeSet::from_iter(known_names.iter().map(String::as_str));
         names.extend(files.iter().filter_map(|file| file.strip_suffix(".json")));
@@ -436,6 +443,9 @@ impl ImageDir {
                 Ok(Some(image)) => images.push(image),
                 Ok(None) => {}
                 Err(error) => {
+                    if error.code() != Code::FailedPrecondition {
+                        check_disk()?;
+                    }
                     tracing::warn!(reason = error.message(), "omitting an image from the list");
                 }
             }

@@ -34,6 +34,7 @@ use tonic::{Code, Status};
 use self::lookup::{
     AbsentDisk, ExpectedPool, ImageCopy, LookupOutcome, RemovedImage, SearchResults,
 };
+use crate::disk_check::probe::check_disk_is_readable;
 use crate::disk_check::records::{DiskRecord, FaultyPools, KnownDisk};
 use crate::image_id::{DEFAULT_POOL, ImageId};
 use crate::images::{Image, ImageKind, SizeAndTime, check_name};
@@ -244,7 +245,11 @@ impl PoolSet {
             let mut images = Vec::new();
             for pool in &open_pools {
                 pool.check_still_valid()?;
-                images.extend(pool.images(kind).list(&pool.index.names(kind))?);
+                let check_disk = || {
+                    check_disk_is_readable(&pool.dir)
+                        .map_err(|error| Status::unavailable(error.message()))
+                };
+                images.extend(pool.images(kind).list(&pool.index.names(kind), check_disk)?);
             }
             Ok(images)
         })
