@@ -170,11 +170,8 @@ class Checks:
         disk = self.layout.mount_of(pool).storage.disk
         linux.sync(disk.path)
         thick = [image for image in self.workload.volumes() if image.storage.disk is disk and not image.volume.thin]
-        families = Counter(
-            image.family for image in self.workload.images if image.storage.disk is disk and disk.fs != "ext4"
-        )
         needed = sum(
-            linux.extents(image.file()).holes + image.largest_size * (families[image.family] > 1) for image in thick
+            linux.extents(image.file()).holes + image.largest_size * self._has_reflinks(image) for image in thick
         )
         kept = disk.size() * KEEP_FREE // 100 if disk is self.host.root_disk else 0
         left, reported = max(0, disk.free() - kept - needed), self.client.capacity(pool)
@@ -182,6 +179,14 @@ class Checks:
             return None
         sizes = f"{disk.free() // MIB} MiB are free, {kept // MIB} MiB stay free, and volumes need {needed // MIB} MiB"
         return f"pool {pool} reports {reported // MIB} MiB, but {sizes}"
+
+    def _has_reflinks(self, image: Image) -> bool:
+        """Returns whether an image may share blocks with another image, or did so before one of them was moved."""
+        return image.storage.disk.fs != "ext4" and any(
+            other.storage.disk is image.storage.disk or other.storage.is_copy or image.storage.is_copy
+            for other in self.workload.images
+            if other is not image and other.family == image.family
+        )
 
     def _files(self) -> set[str]:
         """Returns the names of the volumes and snapshots that have any file in a pool, even a temporary file."""

@@ -21,7 +21,7 @@ from disks.faults import Faults
 from disks.host import KUBELET, ROOT
 from disks.layout import BALLAST, PoolMount
 from disks.linux import MIB
-from disks.model import Image, Versions, Violation
+from disks.model import Image, Storage, Versions, Violation
 from disks.waiting import soon
 
 BACKUPS = Path("/run/backups")
@@ -88,7 +88,8 @@ class Operator:
     def replace_disk(self) -> None:
         """Copies or moves the pools of one mount point to a new disk, and mounts the new disk there.
 
-        After a copy from the root disk, the old files stay hidden under the new mount.
+        After a copy from the root disk, the old files stay hidden under the new mount. At the end, the administrator
+        deletes those that may share blocks with another pool, as the manual requires.
         """
         self.faults.end_all()
         pool_mount = self.random.choice(self.layout.pool_mounts)
@@ -117,6 +118,7 @@ class Operator:
                 self.layout.overcommitted.discard(storage.disk)
             elif self.layout.has_fstab:
                 self.host.add_to_fstab(pool_mount.at, self.layout.fs)
+            shared_files = self._files_shared_with_other_pools(storage)
             storage.disk, storage.directory, storage.is_copy = copy.disk, copy.directory, True
             pool_mount.mount(storage)
             if not is_drained:
@@ -129,6 +131,10 @@ class Operator:
             self.checks.finish_tasks()
             if not probe.exists:
                 raise Violation("recovery", f"pool {pool} refuses a volume on its new disk")
+        for file in shared_files:
+            self._log(f"the old file {file.name} is deleted")
+            file.unlink()
+            linux.sync(file.parent)
 
     def restore_image(self) -> None:
         """Deletes a volume's or snapshot's image file and restores it from a backup, while the workload continues."""
@@ -215,6 +221,13 @@ class Operator:
             pool_mount.mount(None if self.layout.has_fstab and self._maybe(0.7) else pool_mount.storage)
         self._let_users_work()
         self.faults.end_all()
+
+    def _files_shared_with_other_pools(self, storage: Storage) -> list[Path]:
+        """Returns the image files in `storage` that may share blocks with an image elsewhere on the same disk."""
+        images = [image for image in self.workload.images if image.storage.disk is storage.disk]
+        families = {image.family for image in images if image.storage is not storage and self.layout.fs != "ext4"}
+        files = [image.file() for image in images if image.storage is storage and image.family in families]
+        return [file for file in files if file.exists()]
 
     def _remove_pools(self, pool_mount: PoolMount) -> None:
         """Deletes the pools' files one by one from their old disk, as `mv` does after it has copied them."""

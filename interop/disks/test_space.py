@@ -56,6 +56,58 @@ def test_new_volumes_leave_the_space_that_a_snapshot_makes_necessary(node, fs, r
     overwrite(file, 48 * MIB)
 
 
+def start_with_clone_in_another_pool(node, fs):
+    """Returns a disk, a written thick volume in its pool `a`, and a thin clone of the volume in its pool `b`."""
+    node.pools |= {name: f"mnt/disk/{name}" for name in "abc"}
+    disk = small_disk(node, "mnt/disk", fs, 200 * MIB)
+    node.shell("cd mnt/disk; mkdir -p a/volumes b/volumes c/volumes")
+    node.start()
+    volume = node.create("a", size=48 * MIB, fs=None)
+    overwrite(node.client.mount(volume), volume.size)
+    return disk, volume, node.create("b", size=volume.size, fs=None, thin=True, source=volume)
+
+
+@REFLINKS
+@pytest.mark.parametrize("pool", ["a", "b"])
+def test_a_volume_with_a_clone_in_another_pool_can_be_overwritten_while_one_pool_is_down(node, fs, pool):
+    _, volume, _ = start_with_clone_in_another_pool(node, fs)
+    device = node.client.mount(volume)
+    node.shell(f"mv mnt/disk/{pool} mnt/disk/away")
+    node.wait_for(pool, "missing")
+    node.create("c", size=node.client.capacity("c"), fs=None)
+    overwrite(device, volume.size)
+
+
+@REFLINKS
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_volume_can_be_overwritten_after_the_pool_of_its_clone_is_copied_to_a_new_disk(node, fs, restarts):
+    disk, volume, clone = start_with_clone_in_another_pool(node, fs)
+    new = node.add_disk()
+    manual.run_section("Replace a disk", POOL=ROOT / "mnt/disk/b", NEW=new.path)
+    new.mount(ROOT / "mnt/disk/b")
+    if restarts:
+        node.restart()
+    assert soon(lambda: node.client.capacity("b") > 200 * MIB)
+    node.create("a", size=node.client.capacity("a"), fs=None)
+    overwrite(node.client.mount(volume), volume.size)
+    node.shell("rm mnt/disk/ballast")
+    node.client.delete(clone)
+    assert soon(lambda: node.client.capacity("a") > disk.free() - volume.size // 2 > 0)
+
+
+def test_a_volume_on_a_full_disk_is_healthy_only_without_its_clone_in_another_pool(node):
+    disk, volume, clone = start_with_clone_in_another_pool(node, "xfs")
+    disk.occupy("foreign", MIB)
+    node.wait_for("a", "full")
+
+    def problems():
+        return node.client.call("NodeGetVolumeHealth", volume_id=volume.id).volume_health.health_statuses
+
+    assert problems()
+    node.client.delete(clone)
+    assert not problems()
+
+
 @REFLINKS
 def test_a_second_snapshot_counts_the_writes_since_the_first(node, fs):
     node.pools["default"] = "mnt/disk"

@@ -92,7 +92,7 @@ pub(crate) struct PoolContext {
 pub(crate) struct OpenPool {
     pub(crate) name: String,
     pub(crate) dir: PinnedPath,
-    pub(crate) index: Arc<ImageIndex>,
+    pub(crate) index: ImageIndex,
     pub(crate) space: PoolSpace,
     pub(crate) identity: DiskIdentity,
     context: Arc<PoolContext>,
@@ -170,11 +170,10 @@ impl OpenPool {
             fs_type if may_have_reflinks(fs_type) => CopyOnWrite::WhileShared,
             _ => CopyOnWrite::Never,
         };
-        let index = Arc::new(ImageIndex::new(image_dirs, copy_on_write));
-        let account = Arc::downgrade(&index);
+        let index = ImageIndex::new(image_dirs, copy_on_write);
         let PoolContext { ledgers, socket_dir, keep_free, .. } = &**context;
         let pool = Self {
-            space: ledgers.add_pool(&dir, mount, account, socket_dir, *keep_free)?,
+            space: ledgers.add_pool(&dir, mount, socket_dir, *keep_free)?,
             identity: DiskIdentity::new(&context.node, resolved, observed),
             freezer: Freezer::new(dir.join("freezes")),
             thick_volumes: ThickVolumes::default(),
@@ -198,12 +197,12 @@ impl OpenPool {
             });
         }
         pool.index.update()?;
+        pool.space.set_account(&pool.name, pool.index.account());
         pool.index.sync_interrupted_calls(observed.disk_record());
         pool.index.assume_own_writes(observed.disk_record());
         pool.make_images_private();
         pool.recover_devices(observed, has_legacy_freeze)?;
         pool.adopt_disk(observed)?;
-        ledgers.clear_closed_pool_need(&pool.name);
         if mount.fs_type == "btrfs" {
             tracing::warn!(
                 pool = pool.name,

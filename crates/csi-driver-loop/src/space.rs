@@ -15,11 +15,14 @@
 //! free space, or until the pool's index includes the new need. A byte may briefly count twice, so
 //! an operation that does not fit waits for running operations before it fails.
 //!
+//! A thick volume can share blocks with an image in another pool. That image also counts while its
+//! pool is down, and after the pool has moved to another disk, because the old file may still exist.
+//!
 //! # Limits
 //!
 //! The ledger is in memory, so separate installations do not see each other's reservations. A pool
 //! that has been down since the driver started reserves nothing, so other pools can use up its
-//! space.
+//! space. Files outside the pools never count, even if they share blocks with a volume.
 
 pub(crate) mod needs;
 
@@ -52,10 +55,13 @@ const RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The accounting of free and reserved disk space for all filesystems that have a pool. Each
 /// filesystem has one [`Ledger`], which all its pools share.
 #[derive(Default)]
-pub(crate) struct Ledgers(Mutex<HashMap<SpaceOwner, Weak<Ledger>>>);
+pub(crate) struct Ledgers {
+    by_owner: Mutex<HashMap<SpaceOwner, Weak<Ledger>>>,
+    accounts: Arc<PoolAccounts>,
+}
 
 /// The interface through which the accounting of a filesystem's free space reads the sizes of one
-/// pool's images.
+/// pool's images. The value outlives the pool, so it must not keep a file open.
 pub(crate) trait LedgerAccount: Send + Sync {
     /// Returns the size and allocation of each image in the pool. The result must come from memory.
     fn footprints(&self) -> Vec<Footprint>;
@@ -65,6 +71,7 @@ pub(crate) trait LedgerAccount: Send + Sync {
 pub(crate) struct PoolSpace {
     dir: PinnedPath,
     ledger: Arc<Ledger>,
+    accounts: Arc<PoolAccounts>,
     /// The percentage of the filesystem that volumes must leave free for the kubelet.
     keep_free: u8,
     fs_type: String,
@@ -106,16 +113,21 @@ struct Ledger {
     state: Mutex<LedgerState>,
     /// The condition variable that wakes waiting operations when reserved space is released.
     released: Condvar,
-    /// The free space in bytes that stays reserved for each pool that is not usable now, by pool
-    /// name. Running pods may still write to the volumes of that pool.
-    closed_pool_needs: Mutex<HashMap<String, u64>>,
 }
 
-/// The usable pools on one filesystem, and the disk space that running operations have reserved
-/// there.
+/// The images of all pools on all filesystems, by pool name. A pool that is down keeps its last
+/// known images, because running pods may still write to its volumes.
+type PoolAccounts = Mutex<HashMap<String, PoolAccount>>;
+
+/// The images of one pool, and the ledger of the filesystem that stores them.
+struct PoolAccount {
+    images: Arc<dyn LedgerAccount>,
+    ledger: Weak<Ledger>,
+}
+
+/// The disk space that running operations have reserved on one filesystem.
 #[derive(Default)]
 struct LedgerState {
-    pools: Vec<Weak<dyn LedgerAccount>>,
     /// A placeholder for each reflink copy and each expansion that is in progress. Both raise the
     /// free space that thick volumes need for overwriting shared blocks.
     pending: Vec<Footprint>,
@@ -124,17 +136,8 @@ struct LedgerState {
 }
 
 impl Ledgers {
-    /// Releases the disk space that was kept reserved for a pool's volumes while the pool was not
-    /// usable. The driver calls this when the pool is usable again.
-    pub(crate) fn clear_closed_pool_need(&self, pool: &str) {
-        let ledgers = Vec::from_iter(self.0.lock().values().filter_map(Weak::upgrade));
-        for ledger in &ledgers {
-            ledger.closed_pool_needs.lock().remove(pool);
-        }
-    }
-
     /// Adds a pool to the free-space accounting of its filesystem, and returns the pool's handle
-    /// for reserving space. The pool's images count until the value behind `account` is dropped.
+    /// for reserving space. The pool's images count only after [`PoolSpace::set_account`].
     ///
     /// If `kubelet_dir` is on the same filesystem, volumes must leave `keep_free` percent of it
     /// free. The kubelet evicts pods below 15 % free space, but an eviction does not shrink any
@@ -143,7 +146,6 @@ impl Ledgers {
         &self,
         dir: &PinnedPath,
         mount: &Mount,
-        account: Weak<dyn LedgerAccount>,
         kubelet_dir: &Path,
         keep_free: u8,
     ) -> Result<PoolSpace, Status> {
@@ -154,18 +156,21 @@ impl Ledgers {
             kubelet_dir.and_then(|dir| mounts.above(&dir).map(SpaceOwner::from_mount));
         let keep_free = if kubelet_owner.as_ref() == Some(&owner) { keep_free } else { 0 };
         let ledger = self.get_or_create(owner);
-        let mut state = ledger.state.lock();
-        state.pools.retain(|pool| pool.strong_count() > 0);
-        state.pools.push(account);
-        drop(state);
+        let accounts = Arc::clone(&self.accounts);
         tracing::info!(%dir, keep_free, "storing volumes");
-        Ok(PoolSpace { dir: dir.clone(), ledger, keep_free, fs_type: mount.fs_type.clone() })
+        Ok(PoolSpace {
+            dir: dir.clone(),
+            ledger,
+            accounts,
+            keep_free,
+            fs_type: mount.fs_type.clone(),
+        })
     }
 
     /// Returns the shared free-space accounting of a filesystem, and creates it if no pool is using
     /// that filesystem yet.
     fn get_or_create(&self, owner: SpaceOwner) -> Arc<Ledger> {
-        let mut ledgers = self.0.lock();
+        let mut ledgers = self.by_owner.lock();
         ledgers.retain(|_, ledger| ledger.strong_count() > 0);
         let ledger = ledgers.get(&owner).and_then(Weak::upgrade).unwrap_or_default();
         ledgers.insert(owner, Arc::downgrade(&ledger));
@@ -174,10 +179,25 @@ impl Ledgers {
 }
 
 impl PoolSpace {
-    /// Keeps `needed` bytes of free space reserved for the volumes of a pool while that pool is not
-    /// usable. Running pods may still write to these volumes.
-    pub(crate) fn set_closed_pool_need(&self, pool: &str, needed: u64) {
-        self.ledger.closed_pool_needs.lock().insert(pool.to_owned(), needed);
+    /// Adds the images of a newly opened pool to the accounting. They replace the images that the
+    /// pool had before, also if those were on another filesystem.
+    pub(crate) fn set_account(&self, pool: &str, images: Arc<dyn LedgerAccount>) {
+        let account = PoolAccount { images, ledger: Arc::downgrade(&self.ledger) };
+        self.accounts.lock().insert(pool.to_owned(), account);
+    }
+
+    /// Returns the size and allocation of the images in all pools. The volumes on other filesystems
+    /// count as thin, because they need no space on this filesystem.
+    pub(crate) fn footprints(&self) -> Vec<Footprint> {
+        let mut footprints = Vec::new();
+        for account in self.accounts.lock().values() {
+            let is_same_filesystem = account.ledger.as_ptr() == Arc::as_ptr(&self.ledger);
+            for image in account.images.footprints() {
+                footprints
+                    .push(Footprint { is_thick: image.is_thick && is_same_filesystem, ..image });
+            }
+        }
+        footprints
     }
 
     /// Returns the current free space and reservations of the filesystem, without reading any
@@ -221,7 +241,7 @@ impl PoolSpace {
         bytes: u64,
         volume: Footprint,
     ) -> Result<Reservation<'_>, Status> {
-        let added = Footprint { is_expansion: true, size: bytes, allocated: bytes, ..volume };
+        let added = Footprint { size: bytes, allocated: bytes, ..volume };
         self.reserve_with(bytes, Some(added))
     }
 
@@ -241,7 +261,7 @@ impl PoolSpace {
         let mut state = self.ledger.state.lock();
         loop {
             let free_space = self.free_space_with(&state)?;
-            let added_need = pending.map_or(0, |pending| state.need_added_by(pending));
+            let added_need = pending.map_or(0, |pending| self.need_added_by(pending, &state));
             let total = bytes.saturating_add(added_need);
             if total <= free_space.available() {
                 state.pending.extend(pending);
@@ -292,9 +312,24 @@ impl PoolSpace {
     fn free_space_with(&self, state: &LedgerState) -> Result<FreeSpace, Status> {
         // The needs are read before the free space. A pod's write lowers the free space before the
         // index lowers the need, so this order errs on the safe side.
-        let closed_pool_needs = self.ledger.closed_pool_needs.lock().values().sum();
-        let needed = total_need(&state.footprints()).saturating_add(closed_pool_needs);
+        let needed = total_need(&self.footprints_with(state));
         Ok(FreeSpace { needed, reserved: state.reserved, ..self.measure()? })
+    }
+
+    /// Returns the size and allocation of all images, and the placeholders of running operations.
+    fn footprints_with(&self, state: &LedgerState) -> Vec<Footprint> {
+        let mut footprints = self.footprints();
+        footprints.extend(&state.pending);
+        footprints
+    }
+
+    /// Returns how much more free space, in bytes, the thick volumes need after the reflink copy or
+    /// expansion that `pending` describes.
+    fn need_added_by(&self, pending: Footprint, state: &LedgerState) -> u64 {
+        let mut footprints = self.footprints_with(state);
+        let need_before = total_need(&footprints);
+        footprints.push(pending);
+        total_need(&footprints) - need_before
     }
 
     /// Returns the size and free space that the kernel reports for the filesystem. The amounts that
@@ -432,28 +467,6 @@ impl Drop for Reservation<'_> {
         }
         drop(state);
         self.release(self.bytes);
-    }
-}
-
-impl LedgerState {
-    /// Returns the size and allocation of all images on the filesystem, including the
-    /// placeholders of running operations.
-    fn footprints(&self) -> Vec<Footprint> {
-        let mut footprints = Vec::new();
-        for pool in self.pools.iter().filter_map(Weak::upgrade) {
-            footprints.extend(pool.footprints());
-        }
-        footprints.extend(&self.pending);
-        footprints
-    }
-
-    /// Returns how much more free space, in bytes, the thick volumes need after the reflink copy or
-    /// expansion that `pending` describes.
-    fn need_added_by(&self, pending: Footprint) -> u64 {
-        let mut footprints = self.footprints();
-        let need_before = total_need(&footprints);
-        footprints.push(pending);
-        total_need(&footprints) - need_before
     }
 }
 

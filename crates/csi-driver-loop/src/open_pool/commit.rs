@@ -29,8 +29,6 @@ use crate::disk_check::records::{DiskRecord, KnownDisk};
 use crate::host_mounts::ResolvedDir;
 use crate::image_id::{DEFAULT_POOL, is_disk_id, new_disk_id};
 use crate::images::{ImageKind, ImageState};
-use crate::space::LedgerAccount;
-use crate::space::needs::total_need;
 
 /// How often the driver increments the change counter on a disk while pods write to the disk's
 /// volumes.
@@ -231,7 +229,6 @@ impl OpenPool {
         if was_closed {
             return;
         }
-        self.space.set_closed_pool_need(&self.name, total_need(&self.index.footprints()));
         // If the disk was unmounted while a pod uses it, the driver can still write to the disk. A
         // last generation then makes copies from before the pod's recent writes outdated.
         if self.index.has_attached()

@@ -23,11 +23,12 @@
 //!
 //! - A missing image stays in the index until it is deleted, restored, or found in another pool, or
 //!   until the operator runs `confirm-disk`. The driver therefore does not report it as deleted.
-//! - The lock on the state is never held during I/O, because other pools on the same filesystem
-//!   read this index. A disk that hangs must not block those pools.
+//! - The lock on the state is never held during I/O, because other pools read this index. A disk
+//!   that hangs must not block those pools.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
@@ -48,10 +49,9 @@ const MTIME_RESOLUTION: Duration = Duration::from_secs(2);
 pub(crate) struct ImageIndex {
     /// The directory of volumes and the directory of snapshots, in the order of [`ImageKind::ALL`].
     image_dirs: [ImageDir; 2],
-    copy_on_write: CopyOnWrite,
     /// The in-memory list of the pool's images. This lock is never held during I/O, so that a disk
     /// that hangs blocks no other pool.
-    state: Mutex<IndexState>,
+    state: Arc<Mutex<IndexState>>,
     /// The lock that a thread holds while it reads an image's files and updates the in-memory list
     /// of images. Without this lock, an older result could overwrite a newer result.
     refresh_lock: Mutex<()>,
@@ -95,9 +95,10 @@ struct ImageKey {
     name: String,
 }
 
-/// The mutable part of an [`ImageIndex`]: the images of one pool, and counters for their changes.
+/// The in-memory part of an [`ImageIndex`]: the images of one pool, and counters for their changes.
 #[derive(Default)]
 struct IndexState {
+    copy_on_write: CopyOnWrite,
     images: BTreeMap<ImageKey, IndexedImage>,
     /// The images that are being created. The value is true if the image's CSI ID has no disk ID.
     announced: BTreeMap<ImageKey, bool>,
@@ -162,7 +163,8 @@ impl ImageKey {
 
 impl ImageIndex {
     pub(super) fn new(image_dirs: [ImageDir; 2], copy_on_write: CopyOnWrite) -> Self {
-        Self { image_dirs, copy_on_write, state: Mutex::default(), refresh_lock: Mutex::default() }
+        let state = IndexState { copy_on_write, ..IndexState::default() };
+        Self { image_dirs, state: Arc::new(Mutex::new(state)), refresh_lock: Mutex::default() }
     }
 
     pub(super) fn images(&self, kind: ImageKind) -> &ImageDir {
@@ -300,10 +302,9 @@ impl ImageIndex {
 
     /// Returns the size and allocation of an image, or `None` if the image file does not exist.
     pub(super) fn footprint(&self, kind: ImageKind, name: &str) -> Option<Footprint> {
-        let footprint = |image: &IndexedImage| {
-            image.entry.as_ref().map(|entry| self.footprint_of_entry(kind, entry))
-        };
-        self.with_image(kind, name, footprint).flatten()
+        let state = self.state.lock();
+        let entry = state.images.get(&ImageKey::new(kind, name))?.entry.as_ref()?;
+        Some(state.footprint_of_entry(kind, entry))
     }
 
     /// Calls `function` for each image whose file exists, and returns the results.
@@ -313,13 +314,12 @@ impl ImageIndex {
         &self,
         function: impl Fn(ImageKind, &ImageEntry, Footprint) -> T,
     ) -> Vec<T> {
-        let mut results = Vec::new();
-        for (key, image) in &self.state.lock().images {
-            if let Some(entry) = &image.entry {
-                results.push(function(key.kind, entry, self.footprint_of_entry(key.kind, entry)));
-            }
-        }
-        results
+        self.state.lock().map_images(function)
+    }
+
+    /// Returns the pool's images for the accounting of free space.
+    pub(super) fn account(&self) -> Arc<dyn LedgerAccount> {
+        self.state.clone()
     }
 
     /// Fills the in-memory list of images from `record`, the node's saved list of the disk's
@@ -544,14 +544,21 @@ impl ImageIndex {
         changed.extend(inodes.into_keys().map(|name| ImageKey { kind, name }));
         Ok(changed)
     }
+}
 
+impl LedgerAccount for Mutex<IndexState> {
+    fn footprints(&self) -> Vec<Footprint> {
+        self.lock().map_images(|_, _, footprint| footprint)
+    }
+}
+
+impl IndexState {
     /// Returns the properties of an image that determine how much more disk space it may need.
     fn footprint_of_entry(&self, kind: ImageKind, entry: &ImageEntry) -> Footprint {
         let metadata = entry.metadata.as_ref();
         let family_name = metadata.map_or(&*entry.name, |metadata| metadata.family(&entry.name));
         // Two families with the same hash count as one family, which only increases their needs.
-        let mut family_hasher = DefaultHasher::new();
-        family_name.hash(&mut family_hasher);
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
         let copy_on_write = match self.copy_on_write {
             CopyOnWrite::WhileShared if metadata.is_some_and(ImageMetadata::has_unknown_family) => {
                 CopyOnWrite::Always
@@ -559,23 +566,26 @@ impl ImageIndex {
             pool_default => pool_default,
         };
         Footprint {
-            family: family_hasher.finish(),
+            image: hasher.hash_one((kind.dir_name(), &entry.name)),
+            family: hasher.hash_one(family_name),
             copy_on_write,
             is_thick: kind == ImageKind::Volume && metadata.is_some_and(|metadata| !metadata.thin),
             size: entry.size,
             allocated: entry.allocated,
-            is_expansion: false,
         }
     }
-}
 
-impl LedgerAccount for ImageIndex {
-    fn footprints(&self) -> Vec<Footprint> {
-        self.map_images(|_, _, footprint| footprint)
+    /// Calls `function` for each image whose file exists, and returns the results.
+    fn map_images<T>(&self, function: impl Fn(ImageKind, &ImageEntry, Footprint) -> T) -> Vec<T> {
+        let mut results = Vec::new();
+        for (key, image) in &self.images {
+            if let Some(entry) = &image.entry {
+                results.push(function(key.kind, entry, self.footprint_of_entry(key.kind, entry)));
+            }
+        }
+        results
     }
-}
 
-impl IndexState {
     /// Stores whether a volume is attached to a loop device. A transition from or to `Idle` (not
     /// attached) counts as a change that makes earlier copies of the disk outdated.
     fn set_attach_state(&mut self, key: ImageKey, attach_state: AttachState) {

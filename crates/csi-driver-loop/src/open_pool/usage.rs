@@ -2,7 +2,6 @@
 
 use super::OpenPool;
 use crate::images::ImageKind;
-use crate::space::LedgerAccount;
 use crate::space::needs::{Footprint, need_per_image, total_need};
 
 /// The disk usage of a pool and of each of its volumes, for the metrics. All sizes are in bytes.
@@ -65,10 +64,10 @@ impl OpenPool {
     /// overwrite the whole volume even on a full disk.
     pub(crate) fn is_fully_allocated(&self, volume: &str) -> bool {
         let Some(own) = self.index.footprint(ImageKind::Volume, volume) else { return false };
-        let mut footprints = self.index.footprints();
+        let mut footprints = self.space.footprints();
         // The other images count as thin, so that the total is only the need of this volume.
         for footprint in &mut footprints {
-            if *footprint != own {
+            if footprint.image != own.image {
                 footprint.is_thick = false;
             }
         }

@@ -7,11 +7,14 @@
 //! The *need* of an image is the free space that must stay reserved for that image. A *family* is a
 //! group of images that may share disk blocks through reflinks.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// The properties of an image that determine how much more disk space the image may need.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Footprint {
+    /// A number that identifies the image. An image has two footprints during an expansion, and
+    /// after an operator has copied it to another pool. They count as one member of the family.
+    pub(crate) image: u64,
     /// A number that is the same for all images that may share disk blocks through reflinks.
     pub(crate) family: u64,
     pub(crate) copy_on_write: CopyOnWrite,
@@ -21,9 +24,6 @@ pub(crate) struct Footprint {
     pub(crate) size: u64,
     /// The number of bytes that the image uses on the disk, including blocks that it shares.
     pub(crate) allocated: u64,
-    /// Whether this value describes only the bytes that a running expansion adds to a volume. Those
-    /// bytes do not count as another member of the family.
-    pub(crate) is_expansion: bool,
 }
 
 /// The condition under which overwriting the data of an image needs new disk blocks.
@@ -47,9 +47,12 @@ pub(crate) fn total_need(images: &[Footprint]) -> u64 {
 
 /// Returns how many more bytes of disk space each image may need, in the order of `images`.
 pub(crate) fn need_per_image(images: &[Footprint]) -> impl Iterator<Item = u64> {
-    let mut family_sizes = HashMap::<u64, usize>::new();
-    for image in images {
-        *family_sizes.entry(image.family).or_default() += usize::from(!image.is_expansion);
+    let mut first_members = HashMap::new();
+    let mut sharing_families = HashSet::new();
+    for Footprint { image, family, .. } in images {
+        if *first_members.entry(family).or_insert(image) != image {
+            sharing_families.insert(family);
+        }
     }
     images.iter().map(move |image| {
         if !image.is_thick {
@@ -58,7 +61,7 @@ pub(crate) fn need_per_image(images: &[Footprint]) -> impl Iterator<Item = u64> 
         let holes = image.size.saturating_sub(image.allocated);
         let needs_new_blocks = match image.copy_on_write {
             CopyOnWrite::Never => false,
-            CopyOnWrite::WhileShared => family_sizes[&image.family] > 1,
+            CopyOnWrite::WhileShared => sharing_families.contains(&image.family),
             CopyOnWrite::Always => true,
         };
         if needs_new_blocks { holes.saturating_add(image.size) } else { holes }
@@ -73,17 +76,18 @@ mod tests {
     fn a_thick_volume_reserves_free_space_for_its_holes_and_also_for_its_full_size_if_it_has_reflinks()
      {
         let thick = Footprint { is_thick: true, size: 100, allocated: 100, ..Footprint::default() };
-        let snapshot = Footprint { is_thick: false, ..thick };
-        let expansion = Footprint { is_expansion: true, size: 20, allocated: 20, ..thick };
+        let snapshot = Footprint { image: 1, is_thick: false, ..thick };
+        let expansion = Footprint { size: 20, allocated: 20, ..thick };
         let thick_with = |copy_on_write| Footprint { copy_on_write, ..thick };
         for (name, images, expected) in [
             ("alone", vec![thick], 0),
             ("with holes", vec![Footprint { allocated: 70, ..thick }], 30),
-            ("two snapshots", vec![thick, snapshot, snapshot], 100),
+            ("two snapshots", vec![thick, snapshot, Footprint { image: 2, ..snapshot }], 100),
             ("another family", vec![thick, Footprint { family: 1, ..snapshot }], 0),
             ("expanded alone", vec![thick, expansion], 0),
             ("expanded with a snapshot", vec![thick, expansion, snapshot], 120),
-            ("cloned", vec![thick, thick], 200),
+            ("cloned", vec![thick, Footprint { image: 1, ..thick }], 200),
+            ("in two pools", vec![thick, thick], 0),
             ("copied to ext4", vec![thick_with(CopyOnWrite::Never), snapshot], 0),
             ("on Btrfs without the attribute", vec![thick_with(CopyOnWrite::Always)], 100),
         ] {
