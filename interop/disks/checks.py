@@ -181,9 +181,9 @@ class Checks:
         return f"pool {pool} reports {reported // MIB} MiB, but {sizes}"
 
     def _has_reflinks(self, image: Image) -> bool:
-        """Returns whether an image may share blocks with another image, or did so before one of them was moved."""
+        """Returns whether an image may share blocks with another image, or did so before its family was moved apart."""
         return image.storage.disk.fs != "ext4" and any(
-            other.storage.disk is image.storage.disk or other.storage.is_copy or image.storage.is_copy
+            other.storage.disk is image.storage.disk or image.family in self.workload.moved_families
             for other in self.workload.images
             if other is not image and other.family == image.family
         )

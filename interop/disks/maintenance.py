@@ -119,6 +119,7 @@ class Operator:
             elif self.layout.has_fstab:
                 self.host.add_to_fstab(pool_mount.at, self.layout.fs)
             shared_files = self._files_shared_with_other_pools(storage)
+            self.workload.moved_families.update(image.family for image in images)
             storage.disk, storage.directory, storage.is_copy = copy.disk, copy.directory, True
             pool_mount.mount(storage)
             if not is_drained:
@@ -202,6 +203,7 @@ class Operator:
             for directory in (target, source.parent):
                 linux.sync(directory)
             image.storage, image.pool_path, pool_mount.storage.is_copy = pool_mount.storage, path, True
+            self.workload.moved_families.add(image.family)
             if is_drained:
                 self.checks.start_pods([image])
             else:

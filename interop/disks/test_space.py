@@ -95,6 +95,35 @@ def test_a_volume_can_be_overwritten_after_the_pool_of_its_clone_is_copied_to_a_
     assert soon(lambda: node.client.capacity("a") > disk.free() - volume.size // 2 > 0)
 
 
+def test_a_volume_can_be_overwritten_if_its_disk_returns_without_its_pool(node):
+    disk, volume, _ = start_with_clone_in_another_pool(node, "xfs")
+    device = node.client.mount(volume)
+    node.unmount("mnt/disk")
+    for pool in "abc":
+        node.wait_for(pool, "missing")
+    (disk.path / "a").rename(disk.path / "away")
+    disk.mount(ROOT / "mnt/disk")
+    node.wait_for("c", "ready")
+    node.create("c", size=node.client.capacity("c"), fs=None)
+    overwrite(device, volume.size)
+
+
+def test_a_reflink_of_an_image_with_the_same_name_in_another_pool_reserves_space(node):
+    disk, volume, clone = start_with_clone_in_another_pool(node, "xfs")
+    node.client.delete(clone)
+    node.shell(f"cp -a --reflink=always mnt/disk/a/volumes/{volume.name}.* mnt/disk/b/volumes")
+    assert soon(lambda: 0 < node.client.capacity("c") < disk.free() - volume.size)
+
+
+def test_forgetting_the_pool_of_a_clone_releases_the_reserved_space(node):
+    disk, volume, _ = start_with_clone_in_another_pool(node, "xfs")
+    disk_id = node.shell("cd mnt/disk; mv b away; cat away/disk-id").strip()
+    node.wait_for("b", "missing")
+    node.shell("rm -r mnt/disk/away")
+    assert node.command("forget-disk", disk_id, "--yes").returncode == 0
+    assert soon(lambda: node.client.capacity("a") > disk.free() - volume.size // 2)
+
+
 def test_a_volume_on_a_full_disk_is_healthy_only_without_its_clone_in_another_pool(node):
     disk, volume, clone = start_with_clone_in_another_pool(node, "xfs")
     disk.occupy("foreign", MIB)

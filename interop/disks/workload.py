@@ -11,6 +11,7 @@ from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
+from uuid import UUID
 
 from disks import linux
 from disks.client import CallError, Snapshot, Volume
@@ -41,6 +42,8 @@ class Workload:
         # The images whose files the simulated administrator is moving or restoring. The workload does not delete these
         # images, and ListVolumes and ListSnapshots are allowed to omit them.
         self.under_maintenance: set[Image] = set()
+        # The values of `Image.family` for which the administrator has moved an image to another pool or disk
+        self.moved_families: set[UUID] = set()
         self.tasks: dict[Image, Task] = {}
         self.threads = futures.ThreadPoolExecutor(2 * MAX_IMAGES)
         self.versions = itertools.count(1)

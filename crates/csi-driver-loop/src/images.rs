@@ -427,8 +427,8 @@ impl ImageDir {
     /// The function also looks up each of `known_names`, because after a disk error, Btrfs omits
     /// recent files from a directory's listing without an error.
     ///
-    /// After an I/O error, `check_disk` must fail if the whole disk has failed. If it succeeds, the
-    /// function omits only the unreadable image.
+    /// After an I/O error, `check_disk` must fail if the whole disk has failed. If `check_disk`
+    /// succeeds, the function omits only the unreadable image.
     pub(crate) fn list(
         &self,
         known_names: &[String],

@@ -16,13 +16,14 @@
 //! an operation that does not fit waits for running operations before it fails.
 //!
 //! A thick volume can share blocks with an image in another pool. That image also counts while its
-//! pool is down, and after the pool has moved to another disk, because the old file may still exist.
+//! pool is down, and after the pool has moved to another disk, because the old file may remain.
 //!
 //! # Limits
 //!
 //! The ledger is in memory, so separate installations do not see each other's reservations. A pool
 //! that has been down since the driver started reserves nothing, so other pools can use up its
-//! space. Files outside the pools never count, even if they share blocks with a volume.
+//! space. A volume reserves nothing for the blocks that it shares with an image in such a pool, or
+//! with a file outside the pools.
 
 pub(crate) mod needs;
 
@@ -122,7 +123,7 @@ type PoolAccounts = Mutex<HashMap<String, PoolAccount>>;
 /// The images of one pool, and the ledger of the filesystem that stores them.
 struct PoolAccount {
     images: Arc<dyn LedgerAccount>,
-    ledger: Weak<Ledger>,
+    ledger: Arc<Ledger>,
 }
 
 /// The disk space that running operations have reserved on one filesystem.
@@ -136,6 +137,11 @@ struct LedgerState {
 }
 
 impl Ledgers {
+    /// Removes the images of a pool from the accounting, when the node no longer has that pool.
+    pub(crate) fn remove_account(&self, pool: &str) {
+        self.accounts.lock().remove(pool);
+    }
+
     /// Adds a pool to the free-space accounting of its filesystem, and returns the pool's handle
     /// for reserving space. The pool's images count only after [`PoolSpace::set_account`].
     ///
@@ -182,7 +188,7 @@ impl PoolSpace {
     /// Adds the images of a newly opened pool to the accounting. They replace the images that the
     /// pool had before, also if those were on another filesystem.
     pub(crate) fn set_account(&self, pool: &str, images: Arc<dyn LedgerAccount>) {
-        let account = PoolAccount { images, ledger: Arc::downgrade(&self.ledger) };
+        let account = PoolAccount { images, ledger: Arc::clone(&self.ledger) };
         self.accounts.lock().insert(pool.to_owned(), account);
     }
 
@@ -191,7 +197,7 @@ impl PoolSpace {
     pub(crate) fn footprints(&self) -> Vec<Footprint> {
         let mut footprints = Vec::new();
         for account in self.accounts.lock().values() {
-            let is_same_filesystem = account.ledger.as_ptr() == Arc::as_ptr(&self.ledger);
+            let is_same_filesystem = Arc::ptr_eq(&account.ledger, &self.ledger);
             for image in account.images.footprints() {
                 footprints
                     .push(Footprint { is_thick: image.is_thick && is_same_filesystem, ..image });

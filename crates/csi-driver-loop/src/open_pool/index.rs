@@ -566,7 +566,7 @@ impl IndexState {
             pool_default => pool_default,
         };
         Footprint {
-            image: hasher.hash_one((kind.dir_name(), &entry.name)),
+            image: hasher.hash_one((kind.dir_name(), &entry.name, entry.inode)),
             family: hasher.hash_one(family_name),
             copy_on_write,
             is_thick: kind == ImageKind::Volume && metadata.is_some_and(|metadata| !metadata.thin),

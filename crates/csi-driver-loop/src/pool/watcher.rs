@@ -66,6 +66,9 @@ impl PoolWatcher {
             let round = self.coordinator.current_round();
             let status = self.poll().unwrap_or_else(PoolStatus::closed);
             let state = status.health.state;
+            if state == PoolState::Absent {
+                self.context.ledgers.remove_account(&self.pool.name);
+            }
             self.publish(status);
             let interval =
                 if state == PoolState::Busy { BUSY_POLL_INTERVAL } else { POLL_INTERVAL };

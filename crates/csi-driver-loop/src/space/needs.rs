@@ -12,8 +12,8 @@ use std::collections::{HashMap, HashSet};
 /// The properties of an image that determine how much more disk space the image may need.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Footprint {
-    /// A number that identifies the image. An image has two footprints during an expansion, and
-    /// after an operator has copied it to another pool. They count as one member of the family.
+    /// A number that identifies the image file. A file has two footprints during an expansion, and
+    /// while it moves to another pool. Both footprints count as one member of the family.
     pub(crate) image: u64,
     /// A number that is the same for all images that may share disk blocks through reflinks.
     pub(crate) family: u64,
@@ -87,7 +87,7 @@ mod tests {
             ("expanded alone", vec![thick, expansion], 0),
             ("expanded with a snapshot", vec![thick, expansion, snapshot], 120),
             ("cloned", vec![thick, Footprint { image: 1, ..thick }], 200),
-            ("in two pools", vec![thick, thick], 0),
+            ("moving to another pool", vec![thick, thick], 0),
             ("copied to ext4", vec![thick_with(CopyOnWrite::Never), snapshot], 0),
             ("on Btrfs without the attribute", vec![thick_with(CopyOnWrite::Always)], 100),
         ] {
