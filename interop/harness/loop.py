@@ -73,8 +73,14 @@ def is_installed() -> bool:
 
 
 def wait_until_usable() -> None:
+    def has_capacity() -> bool:
+        published = capacities()
+        classes = {capacity["storageClassName"] for capacity in published}
+        # A driver that was not ready at its first Probe has the capacity 0 until the next Probe.
+        return len(classes) >= 2 and all(capacity["capacity"] != "0" for capacity in published)
+
     until("the driver is registered", lambda: is_registered(NAME), 60)
-    until("the capacity of each class", lambda: len({it["storageClassName"] for it in capacities()}) >= 2, 60)
+    until("the capacity of each class", has_capacity, 60)
 
 
 def has_snapshots() -> bool:
