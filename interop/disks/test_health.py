@@ -33,6 +33,7 @@ def test_a_dead_disk_is_noticed(node, fs, has_pod):
 
 
 def test_an_idle_disk_gets_no_requests(node):
+    # Do not run this test beside the cluster tests: some of their pods run `sync`, which flushes every disk.
     node.pools["slow"] = "mnt/slow"
     disk = node.add_disk("mnt/slow")
     node.start()
