@@ -91,6 +91,7 @@ def test_a_volume_can_be_overwritten_after_the_pool_of_its_clone_is_copied_to_a_
     node.create("a", size=node.client.capacity("a"), fs=None)
     overwrite(node.client.mount(volume), volume.size)
     node.shell("rm mnt/disk/ballast")
+    linux.sync(disk.path)
     node.client.delete(clone)
     assert soon(lambda: node.client.capacity("a") > disk.free() - volume.size // 2 > 0)
 
