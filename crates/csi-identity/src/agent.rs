@@ -13,6 +13,7 @@
 //! | [`deleted_mounts`] | notices that a mounted directory was deleted |
 
 mod deleted_mounts;
+mod driver_changes;
 mod health;
 pub(crate) mod monitor;
 pub(crate) mod options;

@@ -9,6 +9,7 @@ mod health;
 mod https;
 mod monitor;
 mod plugin;
+mod probe_schedule;
 mod readiness;
 mod registration;
 mod slow_drivers;

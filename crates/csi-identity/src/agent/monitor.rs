@@ -77,6 +77,10 @@ impl Monitor {
     /// Calls Probe now, and again whenever `interval` passes without a Probe. If several tasks run
     /// this method, the shortest interval applies. While Probe returns errors, the delay grows to
     /// at most six times `interval`.
+    ///
+    /// A driver in this process is also probed when its readiness changes. A driver in another
+    /// process is probed when it creates its socket, and then at least once a second while it
+    /// returns `ready: false` and has not been ready yet.
     pub async fn keep_probing(&self, interval: Duration) -> Infallible {
         self.prober.keep_probing(interval).await
     }

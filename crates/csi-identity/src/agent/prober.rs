@@ -24,9 +24,10 @@ use tokio::sync::{SetOnce, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::agent::driver_changes::DriverChanges;
 use crate::identity::service::RESTART_HELPS_KEY;
 use crate::text::one_line;
-use crate::{CallError, Client, Metrics, Readiness, ReadinessHandle};
+use crate::{Backoff, CallError, Client, Metrics, Readiness, ReadinessHandle};
 
 /// The result of a Probe call, which several callers can share: whether the driver is ready, or why
 /// the call failed.
@@ -58,6 +59,9 @@ const NAME_QUERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// errors. Some drivers log in to the storage array for each Probe, so frequent calls with a wrong
 /// password could lock the account.
 const MAX_BACKOFF_FACTOR: u32 = 6;
+
+/// The shortest time between two Probe calls that a start or a change of the driver causes.
+const MIN_EARLY_PROBE_DELAY: Duration = Duration::from_millis(100);
 
 /// A client that calls Probe on one driver, and publishes the driver's readiness and storage
 /// problems through watch channels.
@@ -113,7 +117,8 @@ struct ProbeTarget {
 /// A Probe call that has been started in a background task.
 #[derive(Debug)]
 struct ProbeCall {
-    started_at: Instant,
+    /// The time until which other callers join this call.
+    shared_until: Instant,
     /// The receiver for the result of the call. The sender is dropped when the call has finished.
     result: watch::Receiver<Option<SharedProbeResult>>,
 }
@@ -125,6 +130,11 @@ struct ProbeHistory {
     probed_at: Option<Instant>,
     /// The driver's readiness according to the newest Probe call that has finished.
     readiness: Option<Readiness>,
+    /// Whether the driver has been ready since it created its socket.
+    has_been_ready: bool,
+    /// Whether the driver has not been ready yet, and returns `ready: false` or does not listen on
+    /// its socket yet.
+    is_starting: bool,
     /// The storage problems that the driver listed in its latest Probe response, as one line, or
     /// `None` if it listed none.
     faults: Option<String>,
@@ -216,11 +226,39 @@ impl Prober {
         }
     }
 
-    /// Calls Probe whenever `interval` has passed since the latest call. The interval grows while
-    /// the driver returns errors.
+    /// Calls Probe whenever `interval` has passed since the latest call, and after each of the
+    /// [`DriverChanges`].
     pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> Infallible {
         let target = self.target.wait().await;
+        let mut changes = DriverChanges::new(&target.endpoint, self.in_process_readiness.as_ref());
+        loop {
+            let change = async {
+                sleep(MIN_EARLY_PROBE_DELAY).await;
+                changes.next().await;
+            };
+            tokio::select! {
+                never = self.probe_periodically(target, interval) => return never,
+                () = change => {}
+            }
+            if matches!(changes, DriverChanges::Starts { .. }) {
+                lock(&self.history).has_been_ready = false;
+            }
+            // A call in flight may return the state from before the change.
+            if let Some(call) = &mut *lock(&self.latest_call) {
+                call.shared_until = Instant::now();
+            }
+        }
+    }
+
+    /// Calls Probe now, and whenever `interval` has passed since the latest call. The interval is
+    /// shorter while a driver in another process starts, and grows while it returns errors.
+    async fn probe_periodically(
+        self: &Arc<Self>,
+        target: &ProbeTarget,
+        interval: Duration,
+    ) -> Infallible {
         let mut backoff_factor = 1;
+        let mut startup_delay = MIN_EARLY_PROBE_DELAY;
         loop {
             let started_at = Instant::now();
             let call_timeout = self.call_timeout(target);
@@ -240,10 +278,19 @@ impl Prober {
             } else {
                 backoff_factor = 1;
             }
-            // The loop is needed because a Probe of another caller postpones the next call.
-            while let Some(delay) = self.time_until_due(interval.saturating_mul(backoff_factor)) {
-                sleep(delay).await;
+            let pause = || {
+                if self.in_process_readiness.is_none() && lock(&self.history).is_starting {
+                    interval.min(startup_delay)
+                } else {
+                    interval.saturating_mul(backoff_factor)
+                }
+            };
+            // A Probe of another caller postpones the next call, and can change the pause.
+            let mut readiness = self.readiness();
+            while let Some(delay) = self.time_until_due(pause()) {
+                let _ = timeout(delay, readiness.changed()).await;
             }
+            startup_delay = (startup_delay * 2).min(Backoff::WHILE_STARTING);
         }
     }
 
@@ -269,6 +316,12 @@ impl Prober {
         if history.probed_at.is_none_or(|probed_at| probed_at <= started_at) {
             history.probed_at = Some(started_at);
             history.readiness = Some(readiness);
+            history.has_been_ready |= is_ready(result);
+            history.is_starting = !history.has_been_ready
+                && matches!(
+                    result,
+                    Ok(false) | Err(CallError::Connect(ConnectError::Refused { .. }))
+                );
         }
         self.publish_combined(&history);
     }
@@ -331,7 +384,7 @@ impl Prober {
     }
 
     /// Returns a receiver for the result of the Probe call that is in flight. Starts a new call on
-    /// `runtime` if no call is in flight, or if that call is older than [`MAX_SHARED_CALL_AGE`].
+    /// `runtime` if no call is in flight, or if that call is no longer shared.
     fn join_or_start_probe(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -339,7 +392,7 @@ impl Prober {
         let mut latest_call = lock(&self.latest_call);
         if let Some(call) = &*latest_call {
             let is_in_flight = matches!(call.result.has_changed(), Ok(false));
-            if is_in_flight && call.started_at.elapsed() < MAX_SHARED_CALL_AGE {
+            if is_in_flight && Instant::now() < call.shared_until {
                 return call.result.clone();
             }
         }
@@ -355,7 +408,8 @@ impl Prober {
                 prober.query_missing_name().await;
             }
         });
-        *latest_call = Some(ProbeCall { started_at: Instant::now(), result: receiver.clone() });
+        let shared_until = Instant::now() + MAX_SHARED_CALL_AGE;
+        *latest_call = Some(ProbeCall { shared_until, result: receiver.clone() });
         receiver
     }
 

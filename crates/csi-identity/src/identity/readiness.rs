@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::future::pending;
 use std::mem::discriminant;
 use std::time::Duration;
 
@@ -168,6 +169,22 @@ pub(crate) struct Assessment {
 #[derive(Clone, Debug)]
 pub struct ReadinessHandle(watch::Sender<ReadinessState>);
 
+/// A watch for changes of a [`ReadinessHandle`].
+pub(crate) struct ReadinessChanges(watch::Receiver<ReadinessState>);
+
+impl ReadinessChanges {
+    /// Waits for a change since this method last returned. Never returns once the driver is
+    /// shutting down, because an ordinary stop is not an outage to report.
+    pub(crate) async fn next(&mut self) {
+        let is_dropped = self.0.changed().await.is_err();
+        let is_stopping =
+            self.0.borrow().parts.values().any(|part| *part == PartState::ShuttingDown);
+        if is_dropped || is_stopping {
+            pending::<()>().await;
+        }
+    }
+}
+
 /// The state that all clones of a [`ReadinessHandle`] share.
 #[derive(Debug)]
 struct ReadinessState {
@@ -255,7 +272,7 @@ impl ReadinessHandle {
         part_state: Option<PartState>,
     ) -> Option<PartState> {
         let mut previous = None;
-        self.0.send_modify(|state| {
+        self.0.send_if_modified(|state| {
             previous = match part_state {
                 Some(part_state) => state.parts.insert(part.to_owned(), part_state),
                 None => state.parts.remove(part),
@@ -263,6 +280,7 @@ impl ReadinessHandle {
             if state.parts.values().all(PartState::is_ready) {
                 state.has_started = true;
             }
+            previous.as_ref() != state.parts.get(part)
         });
         previous
     }
@@ -366,6 +384,11 @@ impl ReadinessHandle {
             // `changed` cannot fail, because `self` holds the sender.
             _ = changes.changed().await;
         }
+    }
+
+    /// Starts to watch the readiness and the faults of the driver's components.
+    pub(crate) fn changes(&self) -> ReadinessChanges {
+        ReadinessChanges(self.0.subscribe())
     }
 
     /// Returns whether any check is still waiting for its first result.
