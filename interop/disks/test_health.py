@@ -106,3 +106,11 @@ def test_each_btrfs_pool_gets_one_warning_and_stays_ready(node):
         assert node.read(node.write(node.create(pool), "text")) == "text"
     warned = re.findall(r'WARN.*can lose data in a Btrfs pool.*pool="?(\w+)', node.log.read_text())
     assert sorted(warned) == ["default", "second"]
+
+
+def test_an_ordinary_start_is_ready_before_its_first_check_has_run(node):
+    node.start()
+    assert soon(lambda: all(line in node.log.read_text() for line in ("driver responded", "check passed")))
+    log = node.log.read_text()
+    assert 'part="loop devices" readiness="ready"' in log.partition("check passed")[0]
+    assert "not ready" not in log

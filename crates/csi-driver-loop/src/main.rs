@@ -73,7 +73,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Arg, Args as _, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use csi_controllers::{Controller, Local};
-use csi_identity::{Check, Plugin, VolumeExpansion};
+use csi_identity::{Check, Plugin, Readiness, VolumeExpansion};
 use csi_node::NodeService;
 use csi_volumes::{ControllerService, Kind};
 use rustix::system::uname;
@@ -93,6 +93,10 @@ use crate::pool_set::PoolSet;
 use crate::pool_setting::PoolSetting;
 use crate::recovery::RecoveryCommand;
 use crate::space::Ledgers;
+
+/// The name of the readiness check for [`LOOP_CONTROL`].
+const LOOP_CHECK: &str = "loop devices";
+const LOOP_CONTROL: &str = "/dev/loop-control";
 
 /// The flags that `-h` shows.
 const EVERYDAY_FLAGS: [&str; 9] = [
@@ -231,8 +235,12 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
         // Pods need the registration to terminate, whatever the state of the pools.
         .wait_for_readiness(Duration::ZERO)
         // No check tests for a full disk, because pods must be able to terminate on a full disk.
-        .check("loop devices", Check::path("/dev/loop-control"));
+        .check(LOOP_CHECK, Check::path(LOOP_CONTROL));
     tokio::spawn(health_report::start(pools.clone(), &plugin));
+    // The registration does not wait for the check's first result, and would warn without one.
+    if Path::new(LOOP_CONTROL).exists() {
+        plugin.readiness().set(LOOP_CHECK, Readiness::Ready);
+    }
 
     let controllers = &mut args.csi.controllers;
     if controllers.controllers.contains(&Controller::Provisioner) {
