@@ -389,7 +389,7 @@ impl ImageDir {
     pub(crate) fn missing_image_error(&self, name: &str) -> Status {
         let owner = if self.kind == ImageKind::Volume { "PVC" } else { "VolumeSnapshot" };
         Status::failed_precondition(format!(
-            "{} is missing; restore the image, or delete the {owner}",
+            "{} is missing; restore the image, or delete the {owner} if no copy exists",
             self.image_path(name)
         ))
     }

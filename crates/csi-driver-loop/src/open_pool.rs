@@ -135,7 +135,7 @@ impl FoundImage {
         {
             return Err(Status::failed_precondition(format!(
                 "{path} is incomplete: expected {expected} bytes, got {size}; restore the image again, \
-                 or run `truncate --size={expected} {path}` if it is a backup from before an expansion"
+                 or run `truncate --size='>{expected}' {path}` if it is a backup from before an expansion"
             )));
         }
         external_restore::wait_until_restored(&self)?;

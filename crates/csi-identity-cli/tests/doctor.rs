@@ -127,6 +127,7 @@ impl FakeHost {
     fn assert_first_problem(&self, args: &str, problem: &str) {
         let output = self.run_doctor(args);
         assert_eq!((output.code, output.stdout.lines().next()), (1, Some(problem)), "{output:#?}");
+        assert_eq!(output.stdout.matches("FUSE mounts").count(), 1, "{output:#?}");
     }
 }
 

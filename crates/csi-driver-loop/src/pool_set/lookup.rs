@@ -89,7 +89,8 @@ pub(super) fn decide(id: ImageId, key: &str, results: &SearchResults) -> LookupO
         [] => decide_without_copy(&absent_disks, results),
         [copy] => decide_with_one_copy(copy, key, &absent_disks, results),
         [first, second, ..] => LookupOutcome::Unknown(format!(
-            "pools {} and {} both have {key}; remove the older image",
+            "pools {} and {} both have {key}; move one .img file to another directory, keep the .json \
+             file with the other, and delete nothing until a pod has shown the right data",
             first.pool, second.pool
         )),
     }

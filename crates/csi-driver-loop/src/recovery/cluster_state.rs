@@ -268,7 +268,10 @@ impl LocatedImage<'_> {
         let [copy] = copies else {
             let locations = Vec::from_iter(copies.iter().map(Self::describe_location));
             let locations = locations.join(" and in ");
-            return Err(format!("its image is in {locations}; remove the outdated copy first"));
+            return Err(format!(
+                "its image is in {locations}; move the files of one copy to another directory, and \
+                 delete nothing until a pod has shown the right data"
+            ));
         };
         if copy.pod.driver != driver {
             return Err(format!(

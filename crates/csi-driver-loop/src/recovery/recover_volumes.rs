@@ -274,7 +274,8 @@ fn check_existing_owner(
     if is_assigned_elsewhere {
         plan.skip(id, format!("--assign has no effect while {owner_key} exists"));
     } else if key.kind == ObjectKind::Pvc && uid.is_empty() && target_exists && !is_bound {
-        let advice = "recreate the PVC with the PV's access mode and at most its size";
+        let advice = "set any PV that the PVC has to Retain, and recreate the PVC with the \
+                      recovered PV's access mode and at most its size";
         plan.skip(id, format!("{key} is not bound to {owner_key}; {advice}"));
     } else if !is_bound {
         plan.notes.push(format!("{owner_key} exists and is not bound; it stays as it is"));

@@ -8,6 +8,10 @@ use super::diagnosis::Finding;
 use super::observations::NodeObservations;
 use crate::output::{OutputFormat, printable, write_json};
 
+/// The warning below the problems. Most fixes replace the driver's pod, some through its DaemonSet.
+const FUSE_WARNING: &str = "Restarting or replacing a driver's pod breaks the FUSE mounts that it \
+                            serves. Stop the applications that use such mounts first.";
+
 /// Writes the problems that `csi-identity doctor` has found, as text or JSON. `driver` is the
 /// driver name from the command line, or `None` if all drivers were checked.
 pub(super) fn write_report(
@@ -50,6 +54,8 @@ pub(super) fn write_report(
                 write_line(out, &format!("Also: {}", other.problem))?;
                 write_line(out, &other.fix)?;
             }
+            write_line(out, "")?;
+            write_line(out, FUSE_WARNING)?;
         }
     }
     write_section(out, "Good to know", &notes)?;

@@ -325,7 +325,7 @@ fn rollout_warning(workload: &Workload<'_>) -> Option<&'static str> {
     match (is_node_pod(workload), is_on_delete) {
         (true, false) => Some(
             "replacing these pods breaks their FUSE mounts; to keep the mounts, first set the update \
-             strategy to OnDelete, then drain each node before you delete its pod",
+             strategy to OnDelete in the chart or manifest, then drain each node before you delete its pod",
         ),
         (true, true) => Some(
             "with the update strategy OnDelete, a pod changes only when you delete it; that breaks its \
