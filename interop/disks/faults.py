@@ -157,7 +157,7 @@ class Faults:
         disk = self.host.add_disk(fs=self.layout.fs, size=DISK_SIZE + extra)
         copy, free = Storage(disk, directory, dict(pool_mount.storage.changes), is_copy=True), disk.free()
         copy.path().mkdir(exist_ok=True)
-        manual.run_section("Replace a disk", POOL=ROOT / pool_mount.at, NEW=copy.path())
+        manual.run_section("Replace a disk", ignores_pods=True, POOL=ROOT / pool_mount.at, NEW=copy.path())
         for name in (BALLAST, FOREIGN_FILE):
             (copy.path() / name).unlink(missing_ok=True)
         linux.sync(disk.path)

@@ -38,6 +38,8 @@ class Host:
         """
         self.log, self.pools = log, {"default": "var/lib/loop", **pools}
         self.version = Version.under_test()
+        # Further chart values, in the format of `helm --set`
+        self.values: list[str] = []
         self.client = Client(PLUGIN / "csi.sock", KUBELET)
         self.process: subprocess.Popen[bytes] | None = None
         # A random string that identifies this node's volumes. It is part of each volume's name and image file name. The
@@ -118,7 +120,7 @@ class Host:
 
     def try_start(self, wrapper: Sequence[str] = ()) -> bool:
         """Starts the driver, and returns whether it responds to GetPluginInfo in time."""
-        values = [f"kubeletDir={KUBELET}", f"dataDir={ROOT / self.pools['default']}"]
+        values = [f"kubeletDir={KUBELET}", f"dataDir={ROOT / self.pools['default']}", *self.values]
         values += [f"pools.{name}={ROOT / path}" for name, path in self.pools.items() if name != "default"]
         with suppress(OSError):
             (KUBELET / "plugins_registry").mkdir(parents=True, exist_ok=True)

@@ -165,6 +165,7 @@ class Operator:
                 file.with_suffix(".json").write_text(json.dumps(metadata))
             if self._maybe(0.3):
                 manual.run_section("Restore an image", BACKUP=backup, IMAGE=file)
+                manual.run_section("Restore an image", 2, IMAGE=file)
             else:
                 for _ in self._copy_slowly(backup, file):
                     self._let_users_work()

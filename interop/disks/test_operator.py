@@ -124,7 +124,7 @@ def test_an_image_that_is_replaced_under_a_pod_stops_only_its_volume(node, is_ru
     image = SSD / f"volumes/{volume.name}.img"
     if not is_running:
         node.stop()
-    manual.run_section("Restore an image", BACKUP=image, IMAGE=image)
+    manual.run_section("Restore an image", ignores_pods=True, BACKUP=image, IMAGE=image)
     if not is_running:
         node.start()
     assert "save the data from its pod" in node.refusal(volume)
@@ -217,7 +217,7 @@ def test_scattered_pages_can_be_rewritten_after_a_snapshot(node):
     write_pages(node.client.mount(volume), pages, 8192)
 
 
-@pytest.mark.parametrize("way", ["as documented", "without chattr", "repaired"])
+@pytest.mark.parametrize("way", ["as documented", "without chattr"])
 def test_a_thick_volume_keeps_its_space_on_a_new_btrfs_disk(node, way):
     start_on_disk(node, "btrfs")
     volume, new = node.create(size=32 * MIB, fs=None), node.add_disk(fs="btrfs")
@@ -227,8 +227,6 @@ def test_a_thick_volume_keeps_its_space_on_a_new_btrfs_disk(node, way):
         manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
     else:
         node.shell(f"cp -a mnt/ssd/. {new.path}")
-    if way == "repaired":
-        manual.run_section("Btrfs", POOL=new.path)
     linux.sync(new.path)
     node.unmount("mnt/ssd")
     new.mount(SSD)

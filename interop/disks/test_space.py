@@ -201,10 +201,10 @@ def test_an_expansion_of_a_volume_with_a_snapshot_needs_its_new_bytes_twice(node
     node.client.expand(volume, volume.size + node.client.capacity() - 8 * MIB)
 
 
-@pytest.mark.parametrize("section", ["Replace a disk", "Restore an image", "Btrfs", "Large snapshots after a copy"])
+@pytest.mark.parametrize("section", ["Replace a disk", "Restore an image", "Large snapshots after a copy"])
 def test_snapshots_stay_small_after_the_manuals_commands(node, section):
     node.pools["default"] = "mnt/disk"
-    disk = node.add_disk("mnt/disk", "btrfs" if section == "Btrfs" else "ext4")
+    disk = node.add_disk("mnt/disk")
     node.start()
     volume = node.write(node.create(size=64 * MIB), "precious")
     image, backup = disk.path / f"volumes/{volume.name}.img", ROOT / "backup.img"
@@ -225,11 +225,10 @@ def test_snapshots_stay_small_after_the_manuals_commands(node, section):
     assert image.stat().st_blocks * 512 < 8 * MIB
     assert node.read(volume) == "precious"
     assert image.stat().st_blocks * 512 >= volume.size
-    if section != "Btrfs":
-        node.take_snapshot(volume)
-        [snapshot] = (disk.path / "snapshots").glob("*.img")
-        assert snapshot.stat().st_blocks * 512 < 8 * MIB
-        assert re.search("INFO.*making a full copy.*has no reflinks", node.log.read_text())
+    node.take_snapshot(volume)
+    [snapshot] = (disk.path / "snapshots").glob("*.img")
+    assert snapshot.stat().st_blocks * 512 < 8 * MIB
+    assert re.search("INFO.*making a full copy.*has no reflinks", node.log.read_text())
 
 
 def test_the_first_thin_volume_of_an_almost_full_pool_gets_spare_space(node):

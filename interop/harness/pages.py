@@ -8,6 +8,12 @@ from harness.processes import INTEROP
 ROOT = INTEROP.parent
 
 
-def blocks(page: Path, language: str) -> list[str]:
-    """The blocks of a page in one language."""
-    return re.findall(f"^```{language}\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
+def blocks(page: Path, language: str, heading: str = "") -> list[str]:
+    """The blocks in one language of a page, or of one of its sections."""
+    text = section(page, heading) if heading else page.read_text()
+    return re.findall(f"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+def section(page: Path, heading: str) -> str:
+    """Returns the text between a heading and the next heading."""
+    return page.read_text().partition(f"# {heading}\n")[2].partition("\n##")[0]

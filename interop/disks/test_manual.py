@@ -1,0 +1,254 @@
+"""Follows the manual's steps that move, overwrite or delete images: with success, with a failure halfway, and twice."""
+
+import os
+import re
+
+import pytest
+
+from disks import linux, manual
+from disks.host import ROOT
+from disks.linux import MIB
+from disks.node import overwrite
+from harness import pages
+from harness.processes import Failure
+
+POOL, OLD, BACKUP = ROOT / "var/lib/loop", ROOT / "var/lib/loop.old", ROOT / "backup.img"
+# The heading of each block, and its position below that heading
+COPY, SET_ASIDE, DELETE_OLD = (("Replace a disk", index) for index in range(3))
+RESTORE, UNDO, FINISH = (("Restore an image", index) for index in range(3))
+REMOVE, DELETE_REMOVED = (("Remove an image", index) for index in range(2))
+DIG_HOLES = "Large snapshots after a copy", 0
+HOST_MOUNTS = pytest.mark.parametrize("value", ["followHostMounts=true", "followHostMounts=false"])
+
+
+def follow(block, **variables):
+    manual.run_section(*block, **{"POOL": POOL, "BACKUP": BACKUP} | variables)
+
+
+def stops(block, reason, **variables):
+    with pytest.raises(Failure, match=reason):
+        follow(block, **variables)
+
+
+def restart_if_told(node, heading="Replace a disk", page=manual.PAGE):
+    if "restart the driver's pod" in pages.section(page, heading).lower():
+        node.restart()
+
+
+def image_of(volume, pool=POOL):
+    return pool / f"volumes/{volume.name}.img"
+
+
+def filled_volume(node):
+    volume = node.create(size=64 * MIB)
+    overwrite(node.client.mount(volume).with_name("large"), 40 * MIB)
+    return node.write(volume, "monday")
+
+
+@HOST_MOUNTS
+def test_pods_write_to_the_disk_that_replaces_a_whole_disk(node, value):
+    node.values.append(value)
+    node.add_disk("var/lib/loop")
+    node.start()
+    volume, new = node.write(node.create(), "monday"), node.add_disk()
+    follow(COPY, NEW=new.path)
+    linux.unmount(POOL)
+    new.mount(POOL)
+    restart_if_told(node)
+    node.write(volume, "tuesday")
+    node.reboot()
+    new.mount(POOL)
+    node.start()
+    assert node.read(volume) == "tuesday"
+
+
+@HOST_MOUNTS
+@pytest.mark.parametrize("nested", ["disk", "bind mount", "directory"])
+def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value, nested):
+    node.values.append(value)
+    node.pools["fast"] = "var/lib/loop/fast"
+    disk = node.add_disk() if nested == "disk" else node.root_disk
+    if nested == "directory":
+        (POOL / "fast/volumes").mkdir(parents=True)
+    else:
+        disk.mount(POOL / "fast", "fast")
+    node.start()
+    volumes = [node.write(node.create(pool), "monday") for pool in node.pools]
+    snapshot, new = node.take_snapshot(volumes[0]), node.add_disk()
+    follow(COPY, NEW=new.path)
+    follow(SET_ASIDE, POOL=f"{POOL}/")
+    stops(SET_ASIDE, "File exists")
+    stops(DELETE_OLD, "no complete and current copy")
+    assert node.refusal(volumes[0]), "a pod runs from the old images"
+    new.mount(POOL)
+    if nested != "directory":
+        disk.mount(POOL / "fast", "fast")
+    restart_if_told(node)
+    for volume in volumes:
+        assert node.read(volume) == "monday"
+        node.write(volume, "tuesday")
+    follow(DELETE_OLD)
+    stops(DELETE_OLD, "No such file")
+    stops(SET_ASIDE, "not a plain directory")
+    assert not OLD.exists()
+    node.restart()
+    assert [node.read(volume) for volume in volumes] == ["tuesday"] * 2
+    assert node.read(node.create(source=snapshot)) == "monday"
+
+
+def test_a_repeated_copy_keeps_the_newer_images(node):
+    old, new = node.add_disk("var/lib/loop"), node.add_disk()
+    node.start()
+    volume = node.write(node.create(), "monday")
+    follow(COPY, NEW=new.path)
+    linux.unmount(POOL)
+    new.mount(POOL)
+    node.write(volume, "tuesday")
+    stops(COPY, "may have newer data", POOL=old.path, NEW=new.path)
+    assert node.read(volume) == "tuesday"
+
+
+@pytest.mark.parametrize("fs", ["ext4", "btrfs"])
+def test_the_old_images_stay_if_the_user_overlooks_a_failed_copy(node, fs):
+    node.start()
+    volume, new = filled_volume(node), node.add_disk(fs=fs)
+    new.occupy("ballast", 16 * MIB)
+    new.mount(ROOT / "new", "pool")
+    stops(COPY, "No space left", NEW=ROOT / "new")
+    stops(COPY, "not empty", NEW=ROOT / "new")
+    follow(SET_ASIDE)
+    new.mount(POOL, "pool")
+    stops(DELETE_OLD, "no complete and current copy")
+    linux.unmount(POOL)
+    node.shell(f"mv {OLD}/* {POOL}")
+    node.restart()
+    assert node.read(volume) == "monday"
+
+
+def test_the_old_images_stay_if_a_pod_has_written_after_the_copy(node):
+    node.start()
+    volume, new = node.write(node.create(), "monday"), node.add_disk()
+    follow(COPY, NEW=new.path)
+    node.write(volume, "tuesday")
+    follow(SET_ASIDE)
+    new.mount(POOL)
+    stops(DELETE_OLD, "no complete and current copy")
+    assert image_of(volume, OLD).exists()
+
+
+@HOST_MOUNTS
+def test_the_driver_lets_go_of_a_disk_that_moves_to_another_node(node, value):
+    node.values.append(value)
+    disk = node.add_disk("var/lib/loop")
+    node.start()
+    node.write(node.create(), "monday")
+    linux.unmount(POOL)
+    restart_if_told(node, "A disk has moved to another node", manual.PAGE.with_name("loop-recovery.md"))
+    assert disk.reconnect()
+
+
+def test_a_restore_keeps_the_old_image_until_a_pod_runs(node):
+    node.start()
+    volume = node.write(node.create(), "monday")
+    image = image_of(volume)
+    linux.run("cp", image, BACKUP)
+    node.write(volume, "mistake")
+    follow(RESTORE, IMAGE=image)
+    stops(FINISH, "no pod runs", IMAGE=image)
+    node.restart()
+    assert node.read(volume) == "monday"
+    node.write(volume, "tuesday")
+    stops(RESTORE, "earlier restore", IMAGE=image)
+    file = node.client.mount(volume)
+    follow(FINISH, IMAGE=image)
+    stops(FINISH, "No such file", IMAGE=image)
+    assert file.read_text() == "tuesday"
+    assert sorted(image.parent.iterdir()) == [image, image.with_suffix(".json")]
+
+
+@pytest.mark.parametrize("damage", ["truncated", "random"])
+def test_a_restore_from_a_bad_backup_can_be_undone(node, damage):
+    node.start()
+    volume = node.write(node.create(), "monday")
+    image = image_of(volume)
+    original = image.read_bytes()
+    BACKUP.write_bytes(original[:MIB] if damage == "truncated" else os.urandom(len(original)))
+    follow(RESTORE, IMAGE=image)
+    assert any(file.read_bytes() == original for file in POOL.rglob("*.img"))
+    assert node.refusal(volume)
+    stops(FINISH, "no pod runs", IMAGE=image)
+    follow(UNDO, IMAGE=image)
+    stops(UNDO, "no old image", IMAGE=image)
+    follow(FINISH, IMAGE=image)
+    assert node.read(volume) == "monday"
+
+
+def test_a_restore_on_a_full_disk_keeps_the_image_and_can_be_retried(node):
+    disk = node.add_disk("var/lib/loop")
+    node.start()
+    volume = filled_volume(node)
+    image = image_of(volume)
+    linux.run("cp", image, BACKUP)
+    node.write(volume, "tuesday")
+    disk.occupy("ballast", 16 * MIB)
+    stops(RESTORE, "No space left", IMAGE=image)
+    stops(UNDO, "no old image", IMAGE=image)
+    follow(FINISH, IMAGE=image)
+    assert node.read(volume) == "tuesday"
+    (disk.path / "ballast").unlink()
+    follow(RESTORE, IMAGE=image)
+    assert node.read(volume) == "monday"
+
+
+def test_the_advice_for_a_short_image_never_shrinks_an_image(node):
+    node.start()
+    volume = node.create(fs=None)
+    os.truncate(image_of(volume), MIB)
+    [command] = re.findall("`(truncate .*?)`", node.refusal(volume))
+    node.shell(command)
+    assert image_of(volume).stat().st_size == volume.size
+    os.truncate(image_of(volume), 2 * volume.size)
+    node.shell(command)
+    assert image_of(volume).stat().st_size == 2 * volume.size
+
+
+def test_a_wrong_choice_after_a_failed_move_between_pools_can_be_undone(node):
+    node.pools["fast"] = "mnt/fast"
+    disk = node.add_disk("mnt/fast")
+    node.start()
+    volume = filled_volume(node)
+    whole, partial = image_of(volume), image_of(volume, disk.path)
+    disk.occupy("ballast", 16 * MIB)
+    node.shell(f"cp -a {whole.with_suffix('.json')} {partial.parent}; ! mv {whole} {partial}")
+    node.restart()
+    assert re.search("both have.*delete nothing", node.refusal(volume))
+    follow(REMOVE, IMAGE=whole)
+    stops(REMOVE, "no image", IMAGE=whole)
+    assert node.refusal(volume)
+    node.shell(f"mv {whole}.removed/* {whole.parent}")
+    stops(REMOVE, "File exists", IMAGE=whole)
+    follow(REMOVE, IMAGE=partial)
+    assert node.command("confirm-disk", "fast", "--yes").returncode == 0
+    assert node.read(volume) == "monday"
+    follow(DELETE_REMOVED, IMAGE=partial)
+    stops(DELETE_REMOVED, "No such file", IMAGE=partial)
+    assert (node.read(volume), list(partial.parent.iterdir())) == ("monday", [])
+
+
+def test_no_block_touches_an_image_that_a_pod_uses(node):
+    node.start()
+    volume, new = node.run_pod(node.create(), "monday"), node.add_disk()
+    for block in (COPY, RESTORE, UNDO, REMOVE, DIG_HOLES):
+        stops(block, "a pod uses", IMAGE=image_of(volume), NEW=new.path)
+    assert node.read(volume) == "monday"
+    for _ in range(2):
+        follow(DIG_HOLES, IMAGE=image_of(volume))
+    assert node.read(volume) == "monday"
+
+
+def test_the_page_has_only_tested_blocks_and_none_runs_without_its_variables(node):
+    tested = [COPY, SET_ASIDE, DELETE_OLD, RESTORE, UNDO, FINISH, REMOVE, DELETE_REMOVED, DIG_HOLES]
+    assert not pages.blocks(manual.PAGE, "bash", "Btrfs")
+    assert len(pages.blocks(manual.PAGE, "bash")) == len(tested)
+    for block in tested:
+        stops(block, "parameter null or not set", POOL="")
