@@ -28,6 +28,7 @@ RUN cargo build --profile dist-loop --locked --package csi-driver-loop \
  && install -D target/dist-loop/csi-driver-loop /image/usr/bin/csi-driver-loop \
  && scripts/notices /image/licenses "$(uname -m)-unknown-linux-gnu" --package csi-driver-loop
 
+# Debian 13's xfsprogs makes filesystems that Linux 5.10 cannot mount, unless the driver sets `mkfs_options`.
 FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241 AS csi-driver-loop
 # The pinned image lacks the security updates that came after it.
 RUN apt-get update \
