@@ -1,6 +1,8 @@
 //! Tests when `Monitor::keep_probing` calls Probe, on a paused clock.
 
+use std::fs::{self, Permissions};
 use std::future::pending;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -101,21 +103,22 @@ async fn each_change_of_a_driver_in_the_same_process_arrives_without_the_interva
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_a_shutdown_nor_an_unchanged_readiness_causes_a_probe() {
+async fn neither_a_shutdown_nor_a_new_reason_causes_a_probe() {
     let plugin = new_plugin();
     let readiness = plugin.readiness();
-    readiness.set("array", Readiness::Ready);
+    readiness.set("array", Readiness::waiting("down"));
     let monitor = keep_probing(plugin.monitor(), INTERVAL);
     let running = RunningPlugin::start(plugin);
     let start = Instant::now();
     wait_until(async || {
-        readiness.set("array", Readiness::Ready);
+        readiness.set("array", Readiness::waiting(format!("down for {:?}", start.elapsed())));
         start.elapsed() > 2 * SECOND
     })
     .await;
     running.stop().await;
     // Any other call would move the time at which the monitor finds the driver gone.
-    wait_until(async || *monitor.readiness().borrow() != Some(Readiness::Ready)).await;
+    wait_until(async || monitor.readiness().borrow().as_ref().is_some_and(Readiness::is_broken))
+        .await;
     assert_eq!(start.elapsed().as_secs(), INTERVAL.as_secs());
 }
 
@@ -151,7 +154,7 @@ async fn a_restarted_driver_is_probed_like_a_starting_driver() {
         old_driver.pauses().await;
         // The link keeps the new socket from getting the same inode within one tick of the kernel.
         let socket = node.driver_socket();
-        std::fs::hard_link(socket.path(), socket.path().with_extension("old")).unwrap();
+        fs::hard_link(socket.path(), socket.path().with_extension("old")).unwrap();
         server.abort();
         server.await.unwrap_err();
         let start = Instant::now();
@@ -159,4 +162,23 @@ async fn a_restarted_driver_is_probed_like_a_starting_driver() {
         assert_eq!(driver.pauses().await, [0.1, 0.2, 5.0, 5.0]);
         assert!(driver.call_times.lock().unwrap()[0] - start < SECOND);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_right_after_the_start_does_not_begin_the_backoff() {
+    let node = TestNode::new();
+    let monitor = monitor_socket(&node, INTERVAL);
+    wait_until(async || monitor.readiness().borrow().is_some()).await;
+    let (driver, _) = ScriptedDriver::start(&node, &[ERROR; 3]);
+    assert_eq!(driver.pauses().await, [5.0, 10.0, 20.0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_mode_of_the_socket_is_no_restart() {
+    let node = TestNode::new();
+    let (driver, _) = ScriptedDriver::start(&node, &[READY, NOT_READY, NOT_READY]);
+    let monitor = monitor_socket(&node, INTERVAL);
+    time_until(&monitor, &Readiness::waiting("Probe returned ready=false")).await;
+    fs::set_permissions(node.driver_socket().path(), Permissions::from_mode(0o660)).unwrap();
+    assert_eq!(driver.pauses().await, [5.0; 3]);
 }

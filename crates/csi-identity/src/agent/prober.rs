@@ -22,7 +22,7 @@ use grpc_socket::{ConnectError, Endpoint};
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, watch};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::agent::driver_changes::DriverChanges;
 use crate::identity::service::RESTART_HELPS_KEY;
@@ -60,8 +60,11 @@ const NAME_QUERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// password could lock the account.
 const MAX_BACKOFF_FACTOR: u32 = 6;
 
-/// The shortest time between two Probe calls that a start or a change of the driver causes.
-const MIN_EARLY_PROBE_DELAY: Duration = Duration::from_millis(100);
+/// How long a new driver may be unready before that causes a warning or a backoff.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// The first pause between the Probe calls to a starting driver. Each later pause is twice as long.
+const FIRST_STARTUP_DELAY: Duration = Duration::from_millis(100);
 
 /// A client that calls Probe on one driver, and publishes the driver's readiness and storage
 /// problems through watch channels.
@@ -130,6 +133,8 @@ struct ProbeHistory {
     probed_at: Option<Instant>,
     /// The driver's readiness according to the newest Probe call that has finished.
     readiness: Option<Readiness>,
+    /// The time at which `keep_probing` last noticed a new socket of the driver.
+    socket_created_at: Option<Instant>,
     /// Whether the driver has been ready since it created its socket.
     has_been_ready: bool,
     /// Whether the driver has not been ready yet, and returns `ready: false` or does not listen on
@@ -232,16 +237,14 @@ impl Prober {
         let target = self.target.wait().await;
         let mut changes = DriverChanges::new(&target.endpoint, self.in_process_readiness.as_ref());
         loop {
-            let change = async {
-                sleep(MIN_EARLY_PROBE_DELAY).await;
-                changes.next().await;
-            };
             tokio::select! {
                 never = self.probe_periodically(target, interval) => return never,
-                () = change => {}
+                () = changes.next() => {}
             }
             if matches!(changes, DriverChanges::Starts { .. }) {
-                lock(&self.history).has_been_ready = false;
+                let mut history = lock(&self.history);
+                history.has_been_ready = false;
+                history.socket_created_at = Some(Instant::now());
             }
             // A call in flight may return the state from before the change.
             if let Some(call) = &mut *lock(&self.latest_call) {
@@ -258,7 +261,7 @@ impl Prober {
         interval: Duration,
     ) -> Infallible {
         let mut backoff_factor = 1;
-        let mut startup_delay = MIN_EARLY_PROBE_DELAY;
+        let mut startup_delay = FIRST_STARTUP_DELAY;
         loop {
             let started_at = Instant::now();
             let call_timeout = self.call_timeout(target);
@@ -273,7 +276,10 @@ impl Prober {
                 }
             };
             // A driver in this process needs no backoff, because its Probe only reads memory.
-            if driver_returned_error && self.in_process_readiness.is_none() {
+            if driver_returned_error
+                && self.in_process_readiness.is_none()
+                && !lock(&self.history).is_new_driver()
+            {
                 backoff_factor = (backoff_factor * 2).min(MAX_BACKOFF_FACTOR);
             } else {
                 backoff_factor = 1;
@@ -334,7 +340,8 @@ impl Prober {
         let is_logged_by_driver =
             matches!(result, Ok(false)) && self.in_process_readiness.is_some();
         let mut history = lock(&self.history);
-        if history.probed_at == Some(started_at) && !is_logged_by_driver {
+        if history.probed_at == Some(started_at) && !is_logged_by_driver && !history.is_new_driver()
+        {
             history.log_health_change(result);
         }
     }
@@ -486,6 +493,12 @@ pub(crate) fn is_alive(result: Result<bool, &CallError>) -> bool {
 }
 
 impl ProbeHistory {
+    /// Returns whether the driver has only just created its socket, and has not been ready yet.
+    fn is_new_driver(&self) -> bool {
+        !self.has_been_ready
+            && self.socket_created_at.is_some_and(|time| time.elapsed() < STARTUP_GRACE_PERIOD)
+    }
+
     /// Logs the driver's health if the result of the latest Probe differs from the previous result.
     fn log_health_change(&mut self, result: Result<bool, &CallError>) {
         let had_started_before = self.has_driver_started;

@@ -13,7 +13,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::future::pending;
 use std::mem::discriminant;
 use std::time::Duration;
 
@@ -169,22 +168,6 @@ pub(crate) struct Assessment {
 #[derive(Clone, Debug)]
 pub struct ReadinessHandle(watch::Sender<ReadinessState>);
 
-/// A watch for changes of a [`ReadinessHandle`].
-pub(crate) struct ReadinessChanges(watch::Receiver<ReadinessState>);
-
-impl ReadinessChanges {
-    /// Waits for a change since this method last returned. Never returns once the driver is
-    /// shutting down, because an ordinary stop is not an outage to report.
-    pub(crate) async fn next(&mut self) {
-        let is_dropped = self.0.changed().await.is_err();
-        let is_stopping =
-            self.0.borrow().parts.values().any(|part| *part == PartState::ShuttingDown);
-        if is_dropped || is_stopping {
-            pending::<()>().await;
-        }
-    }
-}
-
 /// The state that all clones of a [`ReadinessHandle`] share.
 #[derive(Debug)]
 struct ReadinessState {
@@ -204,6 +187,8 @@ struct ReadinessState {
     startup_timeout: Option<Duration>,
     /// Whether Probe returns an error instead of `ready: false` during the startup.
     fail_while_starting: bool,
+    /// The sender for [`ReadinessHandle::transitions`].
+    transitions: watch::Sender<()>,
 }
 
 impl ReadinessState {
@@ -272,7 +257,7 @@ impl ReadinessHandle {
         part_state: Option<PartState>,
     ) -> Option<PartState> {
         let mut previous = None;
-        self.0.send_if_modified(|state| {
+        self.0.send_modify(|state| {
             previous = match part_state {
                 Some(part_state) => state.parts.insert(part.to_owned(), part_state),
                 None => state.parts.remove(part),
@@ -280,7 +265,11 @@ impl ReadinessHandle {
             if state.parts.values().all(PartState::is_ready) {
                 state.has_started = true;
             }
-            previous.as_ref() != state.parts.get(part)
+            let kind = |part: &PartState| (discriminant(part), discriminant(&part.to_readiness()));
+            let has_changed = previous.as_ref().map(kind) != state.parts.get(part).map(kind);
+            if has_changed && !state.parts.values().any(|part| *part == PartState::ShuttingDown) {
+                state.transitions.send_replace(());
+            }
         });
         previous
     }
@@ -386,9 +375,11 @@ impl ReadinessHandle {
         }
     }
 
-    /// Starts to watch the readiness and the faults of the driver's components.
-    pub(crate) fn changes(&self) -> ReadinessChanges {
-        ReadinessChanges(self.0.subscribe())
+    /// Returns a receiver that is notified when a component is added or removed, or becomes ready,
+    /// waiting or broken. A new reason does not count, and neither does the driver's shutdown,
+    /// because an ordinary stop is not an outage to report.
+    pub(crate) fn transitions(&self) -> watch::Receiver<()> {
+        self.0.borrow().transitions.subscribe()
     }
 
     /// Returns whether any check is still waiting for its first result.
@@ -428,6 +419,7 @@ impl Default for ReadinessHandle {
             created_at: Instant::now(),
             startup_timeout: None,
             fail_while_starting: false,
+            transitions: watch::Sender::default(),
         }))
     }
 }
