@@ -52,22 +52,36 @@ def test_pods_write_to_the_disk_that_replaces_a_whole_disk(node, value):
     node.start()
     volume, new = node.write(node.create(), "monday"), node.add_disk()
     follow(COPY, NEW=new.path)
-    linux.unmount(POOL)
+    follow(SET_ASIDE, NEW=new.path)
     new.mount(POOL)
+    stops(SET_ASIDE, "no other disk", NEW=new.path)
     restart_if_told(node)
-    node.write(volume, "tuesday")
+    node.run_pod(volume, "tuesday")
+    follow(DELETE_OLD)
     node.reboot()
     new.mount(POOL)
     node.start()
     assert node.read(volume) == "tuesday"
 
 
+def test_the_last_step_notices_pods_that_still_write_to_the_old_disk(node):
+    node.values.append("followHostMounts=false")
+    node.add_disk("var/lib/loop")
+    node.start()
+    volume, new = node.create(), node.add_disk()
+    follow(COPY, NEW=new.path)
+    follow(SET_ASIDE, NEW=new.path)
+    new.mount(POOL)
+    node.run_pod(volume, "tuesday")
+    stops(DELETE_OLD, "no pod runs")
+
+
 @HOST_MOUNTS
-@pytest.mark.parametrize("nested", ["disk", "bind mount", "directory"])
+@pytest.mark.parametrize("nested", ["unmounted disk", "forgotten disk", "bind mount", "directory"])
 def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value, nested):
     node.values.append(value)
     node.pools["fast"] = "var/lib/loop/fast"
-    disk = node.add_disk() if nested == "disk" else node.root_disk
+    disk = node.add_disk() if nested.endswith("disk") else node.root_disk
     if nested == "directory":
         (POOL / "fast/volumes").mkdir(parents=True)
     else:
@@ -75,10 +89,12 @@ def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value,
     node.start()
     volumes = [node.write(node.create(pool), "monday") for pool in node.pools]
     snapshot, new = node.take_snapshot(volumes[0]), node.add_disk()
+    if nested == "unmounted disk":
+        linux.unmount(POOL / "fast")
     follow(COPY, NEW=new.path)
-    follow(SET_ASIDE, POOL=f"{POOL}/")
-    stops(SET_ASIDE, "File exists")
-    stops(DELETE_OLD, "no complete and current copy")
+    follow(SET_ASIDE, POOL=f"{POOL}/", NEW=new.path)
+    stops(SET_ASIDE, "different images", NEW=new.path)
+    stops(DELETE_OLD, "no pod runs")
     assert node.refusal(volumes[0]), "a pod runs from the old images"
     new.mount(POOL)
     if nested != "directory":
@@ -86,10 +102,12 @@ def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value,
     restart_if_told(node)
     for volume in volumes:
         assert node.read(volume) == "monday"
-        node.write(volume, "tuesday")
-    follow(DELETE_OLD)
-    stops(DELETE_OLD, "No such file")
-    stops(SET_ASIDE, "not a plain directory")
+        node.run_pod(volume, "tuesday")
+    (OLD / "volumes/other.img").write_text("the only copy")
+    stops(DELETE_OLD, "no complete copy")
+    (OLD / "volumes/other.img").unlink()
+    for _ in range(2):
+        follow(DELETE_OLD)
     assert not OLD.exists()
     node.restart()
     assert [node.read(volume) for volume in volumes] == ["tuesday"] * 2
@@ -116,12 +134,8 @@ def test_the_old_images_stay_if_the_user_overlooks_a_failed_copy(node, fs):
     new.mount(ROOT / "new", "pool")
     stops(COPY, "No space left", NEW=ROOT / "new")
     stops(COPY, "not empty", NEW=ROOT / "new")
-    follow(SET_ASIDE)
-    new.mount(POOL, "pool")
-    stops(DELETE_OLD, "no complete and current copy")
-    linux.unmount(POOL)
-    node.shell(f"mv {OLD}/* {POOL}")
-    node.restart()
+    stops(SET_ASIDE, "different images", NEW=ROOT / "new")
+    stops(DELETE_OLD, "no pod runs")
     assert node.read(volume) == "monday"
 
 
@@ -130,10 +144,8 @@ def test_the_old_images_stay_if_a_pod_has_written_after_the_copy(node):
     volume, new = node.write(node.create(), "monday"), node.add_disk()
     follow(COPY, NEW=new.path)
     node.write(volume, "tuesday")
-    follow(SET_ASIDE)
-    new.mount(POOL)
-    stops(DELETE_OLD, "no complete and current copy")
-    assert image_of(volume, OLD).exists()
+    stops(SET_ASIDE, "different images", NEW=new.path)
+    assert node.read(volume) == "tuesday"
 
 
 @HOST_MOUNTS
@@ -153,6 +165,7 @@ def test_a_restore_keeps_the_old_image_until_a_pod_runs(node):
     image = image_of(volume)
     linux.run("cp", image, BACKUP)
     node.write(volume, "mistake")
+    stops(RESTORE, "check BACKUP and IMAGE", IMAGE=BACKUP, BACKUP=image)
     follow(RESTORE, IMAGE=image)
     stops(FINISH, "no pod runs", IMAGE=image)
     node.restart()
@@ -225,14 +238,25 @@ def test_a_wrong_choice_after_a_failed_move_between_pools_can_be_undone(node):
     follow(REMOVE, IMAGE=whole)
     stops(REMOVE, "no image", IMAGE=whole)
     assert node.refusal(volume)
+    stops(DELETE_REMOVED, "no complete copy", IMAGE=whole, KEPT=partial)
     node.shell(f"mv {whole}.removed/* {whole.parent}")
     stops(REMOVE, "File exists", IMAGE=whole)
     follow(REMOVE, IMAGE=partial)
     assert node.command("confirm-disk", "fast", "--yes").returncode == 0
     assert node.read(volume) == "monday"
-    follow(DELETE_REMOVED, IMAGE=partial)
-    stops(DELETE_REMOVED, "No such file", IMAGE=partial)
+    follow(DELETE_REMOVED, IMAGE=partial, KEPT=whole)
+    stops(DELETE_REMOVED, "No such file", IMAGE=partial, KEPT=whole)
     assert (node.read(volume), list(partial.parent.iterdir())) == ("monday", [])
+
+
+def test_an_unknown_image_is_removed_and_its_pool_keeps_working(node):
+    node.start()
+    unknown, other = node.create(), node.write(node.create(), "monday")
+    follow(REMOVE, IMAGE=image_of(unknown))
+    assert node.command("confirm-disk", "default", "--yes").returncode == 0
+    stops(DELETE_REMOVED, "KEPT", IMAGE=image_of(unknown))
+    follow(DELETE_REMOVED, IMAGE=image_of(unknown), KEPT="unknown")
+    assert (node.read(other), list(POOL.rglob("*.img"))) == ("monday", [image_of(other)])
 
 
 def test_no_block_touches_an_image_that_a_pod_uses(node):

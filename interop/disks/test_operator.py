@@ -124,7 +124,7 @@ def test_an_image_that_is_replaced_under_a_pod_stops_only_its_volume(node, is_ru
     image = SSD / f"volumes/{volume.name}.img"
     if not is_running:
         node.stop()
-    manual.run_section("Restore an image", ignores_pods=True, BACKUP=image, IMAGE=image)
+    node.shell(f"cp --sparse=always {image} {image}.part; sync {image}.part; mv {image}.part {image}")
     if not is_running:
         node.start()
     assert "save the data from its pod" in node.refusal(volume)
