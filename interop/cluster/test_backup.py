@@ -1,9 +1,10 @@
 """The steps of docs/guides/loop-backup.md: a backup over SSH, its restore, and a move from local-path-provisioner.
 
-The steps also run with a truncated archive and with a new volume that is too small. No test uses LUKS.
+The steps also run twice, with a truncated archive, and with a new volume that is too small. No test uses LUKS.
 """
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,16 +12,17 @@ from pathlib import Path
 import pytest
 
 from harness import cluster
-from harness.cluster import ADDRESS, LOCAL_PATH, WORK, kubectl, shell, until
+from harness.cluster import ADDRESS, LOCAL_PATH, WORK, api, kubectl, shell, until
 from harness.local_path import local_path_manifest
-from harness.objects import get, volume_of
+from harness.objects import VOLUMES, get, volume_of
 from harness.pages import ROOT, blocks
 from harness.workloads import COUNT, count, create, execute, start_pod, wait_until_ready
 
 pytestmark = [pytest.mark.usefixtures("loop_driver", "tar_image"), pytest.mark.timeout(600)]
 
-NAMES, FUNCTIONS, *STEPS = blocks(ROOT / "docs/guides/loop-backup.md", "bash")
-DESTINATION, SNAPSHOT, SEND, CLEAN_UP, RESTORE_SIZE, RESTORE, *STEPS = STEPS
+PAGE = ROOT / "docs/guides/loop-backup.md"
+NAMES, FUNCTIONS, *STEPS = blocks(PAGE, "bash")
+DESTINATION, BACK_UP, CLEAN_UP, RESTORE_SIZE, RESTORE, DELETE_UNUSED, *STEPS = STEPS
 MOVE_SIZE, SAVE, REPLACE, COPY, DELETE_OLD, GO_BACK = STEPS
 
 # The other machine is a user that only the SSH server knows. The cluster has its own /run.
@@ -54,7 +56,8 @@ stat -c '%n %s %h' large sparse; md5sum large 'a b/.private'"""
 
 @pytest.fixture
 def tar_image():
-    cluster.import_image("docker.io/library/debian:bookworm-slim", ["sleep", "bash", "tar", "gzip", "sync", "sh"])
+    programs = ["sleep", "bash", "tar", "gzip", "sync", "sh", "ls"]
+    cluster.import_image("docker.io/library/debian:bookworm-slim", programs)
 
 
 @pytest.fixture
@@ -88,26 +91,46 @@ def test_backup_of_a_running_pod_is_restored(ssh_server):
     execute("data", FILL)
     files, written = execute("data", DESCRIBE), count("data")
     shell(f"mount -o remount,size=1M {HOME}")
-    assert "verified" not in follow(DESTINATION, SNAPSHOT, SEND, succeeds=False)
+    assert "verified" not in follow(DESTINATION, BACK_UP, succeeds=False)
     [partial] = HOME.iterdir()
     assert partial.suffix == ".partial"
     partial.unlink()
     shell(f"mount -o remount,size=64M {HOME}")
 
-    execute("data", "echo later >/data/files/later")
-    assert "verified" in follow(DESTINATION, SEND, CLEAN_UP)
+    assert "already exists" in follow(DESTINATION, BACK_UP, succeeds=False)
+    # The pod writes a file between the snapshot and the transfer.
+    late_write = BACK_UP.replace("start_pod", "k exec data -- sh -c 'echo later >/data/files/later' && start_pod")
+    assert "verified" in follow(CLEAN_UP, DESTINATION, late_write, CLEAN_UP)
     [archive] = HOME.iterdir()
     assert archive.stat().st_mode & 0o777 == 0o600
     assert kubectl("get pod,pvc,volumesnapshot -o name").split() == ["pod/data", "persistentvolumeclaim/data"]
     assert count("data") > written
 
+    assert "already exists" in follow(DESTINATION, f"FILE={archive.name}", BACK_UP, succeeds=False)
+
     restore = [DESTINATION, f"FILE={archive.name}", RESTORE_SIZE, RESTORE]
+    [retry] = re.findall("first run `(.*?)`", PAGE.read_text())
     assert "already exists" in follow(*restore, succeeds=False)
-    kubectl("delete pod,pvc data --timeout=60s")
-    assert "restored" in follow(*restore)
+    assert "a pod uses" in follow(retry, succeeds=False)
+    kubectl("delete pod data --timeout=60s")
+    unused = [get("data")["spec"]["volumeName"]]
+    assert "restored" not in follow(retry, *restore[:2], "SIZE=16Mi", RESTORE, succeeds=False)
+    assert "no application runs" in follow(f"UNUSED_PV={unused[0]}", DELETE_UNUSED, succeeds=False)
+    unused.append(get("data")["spec"]["volumeName"])
+    assert "restored" in follow(retry, *restore)
     start_application()
+    assert "not a released PV" in follow(f"UNUSED_PV={get('data')['spec']['volumeName']}", DELETE_UNUSED, succeeds=False)
+    assert released_volumes() == set(unused)
+    delete_released_volumes()
     assert execute("data", DESCRIBE) == files
     assert count("data") >= written
+
+
+def test_the_clean_up_keeps_a_users_objects_of_the_same_name():
+    create("data-tar", "loop", "16Mi")
+    wait_until_ready("data-tar")
+    follow(CLEAN_UP)
+    assert kubectl("get pod,pvc -o name").split() == ["pod/data-tar", "persistentvolumeclaim/data-tar"]
 
 
 def test_local_path_volume_moves_under_its_name(local_path):
@@ -119,8 +142,10 @@ def test_local_path_volume_moves_under_its_name(local_path):
     kubectl("delete pod data --timeout=60s")
 
     # The user overlooks that the copy has failed.
-    printed = follow("SIZE=16Mi", SAVE, REPLACE, COPY, DELETE_OLD, GO_BACK)
-    assert "tar: Exiting with failure" in printed and "verified" not in printed
+    printed = follow("SIZE=16Mi", SAVE, REPLACE, COPY, COPY, DELETE_OLD, GO_BACK)
+    assert "tar: Exiting with failure" in printed and "verified:" not in printed
+    assert "is not empty" in printed and "no verified copy" in printed
+    follow(GO_BACK, succeeds=False)
     assert get("data")["spec"]["volumeName"] == old
     start_application()
     assert execute("data", DESCRIBE) == files
@@ -133,9 +158,53 @@ def test_local_path_volume_moves_under_its_name(local_path):
     assert get("data")["metadata"]["labels"] == {"app": "shop"}
     assert list(LOCAL_PATH.glob("*/files/large")), "the old data is gone too early"
 
-    follow(f"VERIFIED={old}", DELETE_OLD)
+    execute("data", "echo newer >/data/files/large")
+    files = execute("data", DESCRIBE)
+    for step, reason in {SAVE: "has begun", REPLACE: "no longer has", COPY: "not found", GO_BACK: "a pod uses"}.items():
+        assert reason in follow(MOVE_SIZE, step, succeeds=False)
+    follow(DELETE_OLD)
     until("the old data is deleted", lambda: old not in kubectl("get pv") and not any(LOCAL_PATH.iterdir()), 120)
+    for step in (SAVE, REPLACE, COPY, DELETE_OLD, GO_BACK):
+        follow(MOVE_SIZE, step, succeeds=False)
+    delete_released_volumes()
     assert execute("data", DESCRIBE) == files
+
+
+def test_a_rollback_keeps_all_volumes_of_two_pvcs_with_the_same_name(local_path):
+    create("data", "local-path", "16Mi")
+    wait_until_ready("data", seconds=120)
+    execute("data", "echo default >/data/file")
+    kubectl("delete pod data --timeout=60s")
+    kubectl("create namespace shop")
+    until("the namespace accepts pods", lambda: kubectl("get serviceaccounts --namespace shop"))
+    fill = "CLASS=local-path create_pvc data 16Mi && start_pod a=data && in_pod 'echo shop >/mnt/a/file'"
+    follow("NAMESPACE=shop", f"{fill} && k delete pod data-tar")
+
+    # The move in `shop` awaits its last step, while the user moves the other PVC and rolls it back.
+    move = [MOVE_SIZE, SAVE, REPLACE, COPY]
+    printed = follow("NAMESPACE=shop", *move, "NAMESPACE=default", GO_BACK, *move, GO_BACK)
+    assert printed.count("verified:") == 2
+    assert sorted(file.read_text() for file in LOCAL_PATH.glob("*/file")) == ["default\n", "shop\n"]
+    start_application()
+    assert execute("data", "cat /data/file") == "default\n"
+    delete_released_volumes()
+
+    follow(f"set_policy {get('data')['spec']['volumeName']} Delete", "NAMESPACE=shop", DELETE_OLD)
+    kubectl("delete namespace/shop pod/data pvc/data --timeout=120s")
+    until("local-path-provisioner has deleted its volumes", lambda: not api(VOLUMES)["items"], 120)
+
+
+def released_volumes():
+    return {pv["metadata"]["name"] for pv in api(VOLUMES)["items"] if pv["status"]["phase"] == "Released"}
+
+
+def delete_released_volumes():
+    names = released_volumes()
+    assert names, "no volume was set aside"
+    for name in names:
+        follow(f"UNUSED_PV={name}", DELETE_UNUSED)
+    until("the volumes are deleted", lambda: not released_volumes(), 60)
+    follow(f"UNUSED_PV={names.pop()}", DELETE_UNUSED, succeeds=False)
 
 
 def start_application():
