@@ -3,14 +3,18 @@
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from threading import Event
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
+from pathlib import Path
+from tempfile import mkdtemp
+from threading import Event, Thread
 
 import pytest
 
 from harness import scripted, status
 from harness.cluster import WORK, api, kubectl, until
 from harness.objects import CLAIMS, EVENTS, VOLUMES
-from harness.pages import ROOT
+from harness.pages import ROOT, blocks
 from harness.switching import IMAGE, SIDECARS, User, expect_controllers, pods
 from harness.workloads import count, create, execute, wait_until_ready
 
@@ -111,6 +115,55 @@ def test_configuration_and_node_pods(helm, afterwards):
     until("the node publishes its check", lambda: "archive: /none" in kubectl("get csinodes --output=json"), 90)
     user.follow("helm rollback")
     assert "csi-identity" not in kubectl("get configmaps --namespace=storage")
+
+
+@pytest.mark.parametrize(("installer", "helm"), [(3, 3), (4, 4), (3, 4)])
+def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(installer, helm, afterwards):
+    User(installer).install(afterwards, "leaderElection=false")
+    [node_pod], user = pods("node"), User(helm)
+    user.directory = Path(mkdtemp(dir=WORK))
+    user.environment["CHART"] = url = serve_chart(user, afterwards)
+    steps = blocks(ROOT / "docs/guides/switch.md", "bash", "Drivers with FUSE mounts")
+    assert set(steps) <= set(blocks(ROOT / "docs/zh-CN/switch.md", "bash"))
+
+    def expect_same_pod(is_switched):
+        def observed():
+            found = api("/apis/apps/v1/namespaces/storage/daemonsets/node")
+            return found["status"]["observedGeneration"] == found["metadata"]["generation"] and found["spec"]
+
+        spec = until("Kubernetes has seen the DaemonSet", observed, 60)
+        assert (spec["updateStrategy"]["type"], IMAGE in str(spec)) == ("OnDelete", is_switched)
+        found = [(pod["metadata"]["uid"], pod["metadata"].get("deletionTimestamp")) for pod in pods("node")]
+        assert found == [(node_pod["metadata"]["uid"], None)]
+
+    user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
+    assert "stopped" in user.follow("has_on_delete", fails=True)
+    user.run("sed --in-place s/RollingUpdate/OnDelete/ $CHART/templates/driver.yaml")
+    assert "protected since revision 2" in user.follow("has_on_delete")
+    assert "leaderElection: false" in user.run("helm get values $RELEASE -n $NAMESPACE")
+    # In a new shell, the user sets the first values again.
+    assert "revision 1 lacks OnDelete" in user.follow("has_on_delete", fails=True)
+    user.environment["CHART"] = url
+    user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
+    user.environment["REVISION"] = "2"
+    expect_same_pod(False)
+    user.follow("helm upgrade", "--post-renderer-args --nodes")
+    assert "already protected" in user.follow("has_on_delete")
+    expect_same_pod(True)
+    user.follow("helm rollback")
+    expect_controllers(False, "restored")
+    expect_same_pod(False)
+
+
+def serve_chart(user, afterwards):
+    """Serves the user's chart as an archive, and returns its URL."""
+    user.run("helm package $CHART")
+    [archive] = user.directory.glob("*.tgz")
+    server = HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=user.directory))
+    Thread(target=server.serve_forever, daemon=True).start()
+    afterwards.callback(server.server_close)
+    afterwards.callback(server.shutdown)
+    return f"http://127.0.0.1:{server.server_port}/{archive.name}"
 
 
 @contextmanager

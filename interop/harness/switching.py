@@ -41,8 +41,8 @@ class User:
         self.directory = WORK
 
     def follow(self, words: str, flags: str = "", fails: bool = False, page: str = "guides/switch") -> str:
-        """Runs the block of a page that has these words."""
-        [block] = [block for block in blocks(ROOT / f"docs/{page}.md", "bash") if words in block]
+        """Runs the first block of a page that has these words."""
+        [block, *_] = [block for block in blocks(ROOT / f"docs/{page}.md", "bash") if words in block]
         return self.run(f"{block.strip()} {flags}", fails)
 
     def run(self, script: str, fails: bool = False) -> str:

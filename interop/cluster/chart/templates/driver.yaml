@@ -12,6 +12,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: node}
 spec:
+  updateStrategy: {type: RollingUpdate}
   selector: {matchLabels: {app: node}}
   template:
     metadata: {labels: {app: node}}
