@@ -189,7 +189,10 @@ def test_a_rollback_keeps_all_volumes_of_two_pvcs_with_the_same_name(local_path)
     assert execute("data", "cat /data/file") == "default\n"
     delete_released_volumes()
 
-    follow(f"set_policy {get('data')['spec']['volumeName']} Delete", "NAMESPACE=shop", DELETE_OLD)
+    follow("NAMESPACE=shop", "start_pod a=data && k delete pvc data --wait=false")
+    for step in (DELETE_OLD, DELETE_UNUSED):
+        assert "data is being deleted" in follow("NAMESPACE=shop", step, succeeds=False)
+    follow(*(f"set_policy {pv['metadata']['name']} Delete" for pv in api(VOLUMES)["items"]))
     kubectl("delete namespace/shop pod/data pvc/data --timeout=120s")
     until("local-path-provisioner has deleted its volumes", lambda: not api(VOLUMES)["items"], 120)
 

@@ -57,7 +57,7 @@ def test_pods_write_to_the_disk_that_replaces_a_whole_disk(node, value):
     stops(SET_ASIDE, "no other disk", NEW=new.path)
     restart_if_told(node)
     node.run_pod(volume, "tuesday")
-    follow(DELETE_OLD)
+    follow(DELETE_OLD, NEW=new.path)
     node.reboot()
     new.mount(POOL)
     node.start()
@@ -73,7 +73,7 @@ def test_the_last_step_notices_pods_that_still_write_to_the_old_disk(node):
     follow(SET_ASIDE, NEW=new.path)
     new.mount(POOL)
     node.run_pod(volume, "tuesday")
-    stops(DELETE_OLD, "no pod runs")
+    stops(DELETE_OLD, "no pod runs", NEW=new.path)
 
 
 @HOST_MOUNTS
@@ -94,7 +94,7 @@ def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value,
     follow(COPY, NEW=new.path)
     follow(SET_ASIDE, POOL=f"{POOL}/", NEW=new.path)
     stops(SET_ASIDE, "different images", NEW=new.path)
-    stops(DELETE_OLD, "no pod runs")
+    stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.refusal(volumes[0]), "a pod runs from the old images"
     new.mount(POOL)
     if nested != "directory":
@@ -104,10 +104,10 @@ def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value,
         assert node.read(volume) == "monday"
         node.run_pod(volume, "tuesday")
     (OLD / "volumes/other.img").write_text("the only copy")
-    stops(DELETE_OLD, "no complete copy")
+    stops(DELETE_OLD, "no complete copy", NEW=new.path)
     (OLD / "volumes/other.img").unlink()
     for _ in range(2):
-        follow(DELETE_OLD)
+        follow(DELETE_OLD, NEW=new.path)
     assert not OLD.exists()
     node.restart()
     assert [node.read(volume) for volume in volumes] == ["tuesday"] * 2
@@ -135,7 +135,7 @@ def test_the_old_images_stay_if_the_user_overlooks_a_failed_copy(node, fs):
     stops(COPY, "No space left", NEW=ROOT / "new")
     stops(COPY, "not empty", NEW=ROOT / "new")
     stops(SET_ASIDE, "different images", NEW=ROOT / "new")
-    stops(DELETE_OLD, "no pod runs")
+    stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.read(volume) == "monday"
 
 
@@ -262,8 +262,9 @@ def test_an_unknown_image_is_removed_and_its_pool_keeps_working(node):
 def test_no_block_touches_an_image_that_a_pod_uses(node):
     node.start()
     volume, new = node.run_pod(node.create(), "monday"), node.add_disk()
-    for block in (COPY, RESTORE, UNDO, REMOVE, DIG_HOLES):
+    for block in (COPY, SET_ASIDE, RESTORE, UNDO, REMOVE, DIG_HOLES):
         stops(block, "a pod uses", IMAGE=image_of(volume), NEW=new.path)
+    stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.read(volume) == "monday"
     for _ in range(2):
         follow(DIG_HOLES, IMAGE=image_of(volume))
