@@ -16,14 +16,14 @@ RECREATE = "Recreate the PV of a Lost PVC"
 
 
 @pytest.fixture
-def pv(loop_driver):
+def pv(loop_driver, afterwards):
     """The name of a PV with the policy Delete, whose pod has written a file."""
     create("data", "loop", "16Mi")
     wait_until_ready("data")
     execute("data", "echo monday >/data/file")
     name = get("data")["spec"]["volumeName"]
-    yield name
-    kubectl(f"patch pv {name} --patch 'spec: {{persistentVolumeReclaimPolicy: Delete}}'")
+    afterwards.callback(kubectl, f"patch pv {name} --patch 'spec: {{persistentVolumeReclaimPolicy: Delete}}'")
+    return name
 
 
 @pytest.mark.parametrize("deletes_pv", [False, True])

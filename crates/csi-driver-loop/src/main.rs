@@ -238,7 +238,7 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
         .check(LOOP_CHECK, Check::path(LOOP_CONTROL));
     tokio::spawn(health_report::start(pools.clone(), &plugin));
     // The registration does not wait for the check's first result, and would warn without one.
-    if Path::new(LOOP_CONTROL).exists() {
+    if Path::new(LOOP_CONTROL).try_exists().unwrap_or(false) {
         plugin.readiness().set(LOOP_CHECK, Readiness::Ready);
     }
 

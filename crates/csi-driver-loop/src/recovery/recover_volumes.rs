@@ -597,7 +597,7 @@ mod tests {
             ),
             (
                 |cluster| _ = cluster.add_image("node-2/pvc-1", "default/data"),
-                &[NOTHING_LINE, "outdated copy"],
+                &[NOTHING_LINE, "delete nothing"],
             ),
             (
                 |cluster| cluster.add_image("node-2/pvc-0", "default/data").created = Some(1),
@@ -612,7 +612,7 @@ mod tests {
                     cluster.add_image("node-2/pvc-1", "default/data");
                     cluster.add_image("node-2/pvc-0", "default/data").created = Some(1);
                 },
-                &[NOTHING_LINE, "outdated copy", "belongs to node-1/pvc-1"],
+                &[NOTHING_LINE, "delete nothing", "belongs to node-1/pvc-1"],
             ),
             (
                 |cluster| {
