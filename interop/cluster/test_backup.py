@@ -144,7 +144,7 @@ def test_local_path_volume_moves_under_its_name(local_path):
     # The user overlooks that the copy has failed.
     printed = follow("SIZE=16Mi", SAVE, REPLACE, COPY, COPY, DELETE_OLD, GO_BACK)
     assert "tar: Exiting with failure" in printed and "verified:" not in printed
-    assert "is not empty" in printed and "no verified copy" in printed
+    assert "is not empty" in printed and "not a verified copy" in printed
     follow(GO_BACK, succeeds=False)
     assert get("data")["spec"]["volumeName"] == old
     start_application()

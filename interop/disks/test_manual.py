@@ -238,7 +238,7 @@ def test_a_wrong_choice_after_a_failed_move_between_pools_can_be_undone(node):
     follow(REMOVE, IMAGE=whole)
     stops(REMOVE, "no image", IMAGE=whole)
     assert node.refusal(volume)
-    stops(DELETE_REMOVED, "no complete copy", IMAGE=whole, KEPT=partial)
+    stops(DELETE_REMOVED, "not a complete copy", IMAGE=whole, KEPT=partial)
     node.shell(f"mv {whole}.removed/* {whole.parent}")
     stops(REMOVE, "File exists", IMAGE=whole)
     follow(REMOVE, IMAGE=partial)
