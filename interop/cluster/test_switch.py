@@ -1,5 +1,6 @@
 """The commands of docs/guides/switch.md, on a chart with the upstream controllers."""
 
+import re
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -12,14 +13,15 @@ from threading import Event, Thread
 import pytest
 
 from harness import scripted, status
-from harness.cluster import WORK, api, kubectl, until
+from harness.cluster import NODE, WORK, api, kubectl, until
 from harness.objects import CLAIMS, EVENTS, VOLUMES
 from harness.pages import ROOT, blocks
 from harness.switching import IMAGE, SIDECARS, User, expect_controllers, pods
-from harness.workloads import count, create, execute, wait_until_ready
+from harness.workloads import count, create, execute, start_pod, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("viewer")
 
+PAGE = ROOT / "docs/guides/switch.md"
 # The file stays open, so that it does not come back when the test deletes it.
 ABSENT_DRIVER = scripted.Driver.manifest.replace("scripted", "absent")
 WRITE = "i=0; while true; do i=$((i + 1)); echo $i; sleep 0.1; done > /data/count"
@@ -123,8 +125,7 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
     [node_pod], user = pods("node"), User(helm)
     user.directory = Path(mkdtemp(dir=WORK))
     user.environment["CHART"] = url = serve_chart(user, afterwards)
-    steps = blocks(ROOT / "docs/guides/switch.md", "bash", "Drivers with FUSE mounts")
-    assert set(steps) <= set(blocks(ROOT / "docs/zh-CN/switch.md", "bash"))
+    assert blocks(PAGE, "bash") == blocks(ROOT / "docs/zh-CN/switch.md", "bash")
 
     def expect_same_pod(is_switched):
         def observed():
@@ -137,22 +138,58 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
         assert found == [(node_pod["metadata"]["uid"], None)]
 
     user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
-    assert "stopped" in user.follow("has_on_delete", fails=True)
+    assert "lacks OnDelete" in user.follow("protected", fails=True)
     user.run("sed --in-place s/RollingUpdate/OnDelete/ $CHART/templates/driver.yaml")
-    assert "protected since revision 2" in user.follow("has_on_delete")
+    # Helm records this revision with OnDelete, but Kubernetes rejects the DaemonSet.
+    user.run("sed --in-place 's/mountPropagation: Bi/mountPropagation: Uni/' $CHART/templates/driver.yaml")
+    assert "Unidirectional" in user.follow("protected", fails=True)
+    user.run("sed --in-place s/Unidirectional/Bidirectional/ $CHART/templates/driver.yaml")
+    assert "protected" in user.follow("protected").splitlines()
     assert "leaderElection: false" in user.run("helm get values $RELEASE -n $NAMESPACE")
+
     # In a new shell, the user sets the first values again.
-    assert "revision 1 lacks OnDelete" in user.follow("has_on_delete", fails=True)
     user.environment["CHART"] = url
-    user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
-    user.environment["REVISION"] = "2"
+    assert "lacks OnDelete" in user.follow("helm upgrade", "--post-renderer-args --nodes", fails=True)
     expect_same_pod(False)
+    user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
     user.follow("helm upgrade", "--post-renderer-args --nodes")
-    assert "already protected" in user.follow("has_on_delete")
+    assert "already protected" in user.follow("protected")
+    assert "lacks OnDelete" in user.follow("helm rollback", fails=True)
     expect_same_pod(True)
-    user.follow("helm rollback")
+    history = user.run("helm history $RELEASE -n $NAMESPACE")
+    [user.environment["REVISION"]] = re.findall(r"(?m)^(\d+).*\sOnDelete\s*$", history)
+    for _ in range(2):
+        user.follow("helm rollback")
     expect_controllers(False, "restored")
     expect_same_pod(False)
+
+
+def test_no_step_undoes_a_fuse_protection_that_was_patched_in(afterwards):
+    user = User(3)
+    user.install(afterwards)
+    kubectl("patch daemonset node --namespace=storage --patch 'spec: {updateStrategy: {type: OnDelete}}'")
+    assert "lacks OnDelete" in user.follow("helm upgrade", "--post-renderer-args --nodes", fails=True)
+    assert "lacks OnDelete" in user.follow("helm rollback", fails=True)
+    assert api("/apis/apps/v1/namespaces/storage/daemonsets/node")["spec"]["updateStrategy"]["type"] == "OnDelete"
+
+
+def test_the_drain_of_the_fuse_steps_refuses_to_delete_bare_pods_and_local_files(afterwards):
+    user = User(3)
+    user.install(afterwards)
+    create("writer", "scripted", "1Gi")
+    wait_until_ready("writer")
+    drain, uncordon = re.findall("`(kubectl (?:drain|uncordon) .*?)`", PAGE.read_text().replace("NODE", NODE))
+    afterwards.callback(user.run, uncordon)
+    refusal = user.run(drain, fails=True)
+    # The controller pod has an emptyDir.
+    assert "default/writer" in refusal and "storage/controller" in refusal
+    assert not kubectl("get pods --all-namespaces -o jsonpath={..deletionTimestamp}")
+    user.run("kubectl delete pod writer; kubectl delete pod -n $NAMESPACE --selector app=controller")
+    for _ in range(2):
+        user.run(drain)
+    user.run(f"kubectl delete pod -n $NAMESPACE --selector app=node; {uncordon}")
+    start_pod("writer")
+    wait_until_ready("writer", seconds=120)
 
 
 def serve_chart(user, afterwards):

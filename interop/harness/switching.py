@@ -1,6 +1,7 @@
 """A user who follows the pages about `switch`, with a chart that has the upstream controllers."""
 
 import os
+import re
 import subprocess
 from contextlib import ExitStack
 
@@ -41,9 +42,11 @@ class User:
         self.directory = WORK
 
     def follow(self, words: str, flags: str = "", fails: bool = False, page: str = "guides/switch") -> str:
-        """Runs the first block of a page that has these words."""
-        [block, *_] = [block for block in blocks(ROOT / f"docs/{page}.md", "bash") if words in block]
-        return self.run(f"{block.strip()} {flags}", fails)
+        """Runs the first block of a page that has these words, with the functions that the page defines."""
+        steps = blocks(ROOT / f"docs/{page}.md", "bash")
+        functions = "".join(block for block in steps if re.match(r"\w+\(\)", block))
+        [block, *_] = [block for block in steps if words in block]
+        return self.run(f"{functions}{block.strip()} {flags}", fails)
 
     def run(self, script: str, fails: bool = False) -> str:
         """Returns all that the user sees."""
