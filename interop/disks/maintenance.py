@@ -144,7 +144,7 @@ class Operator:
             return
         image = self.random.choice(self.workload.images)
         self.checks.end_pods([image])
-        file, backup = image.file(), BACKUPS / "image"
+        file, backup = image.file(), BACKUPS / image.file().name
         metadata = json.loads(file.with_suffix(".json").read_text())
         if self._maybe(0.3):
             # Remove `min_size`, the minimum length of a complete image file. This simulates metadata from an earlier
@@ -174,6 +174,7 @@ class Operator:
                 # would assume that the restore is still running, and wait 30 s.
                 os.utime(file, ns=(backup.stat().st_atime_ns, backup.stat().st_mtime_ns))
             self._log(f"the image of {image.name} is restored")
+        backup.unlink()
         linux.sync(file.parent)
         self.checks.finish_tasks()
 

@@ -12,9 +12,9 @@ from disks.node import overwrite
 from harness import pages
 from harness.processes import Failure
 
-POOL, OLD, BACKUP = ROOT / "var/lib/loop", ROOT / "var/lib/loop.old", ROOT / "backup.img"
+POOL, OLD = ROOT / "var/lib/loop", ROOT / "var/lib/loop.old"
 # The heading of each block, and its position below that heading
-COPY, SET_ASIDE, DELETE_OLD = (("Replace a disk", index) for index in range(3))
+COPY, SWAP, DELETE_OLD = (("Replace a disk", index) for index in range(3))
 RESTORE, UNDO, FINISH = (("Restore an image", index) for index in range(3))
 REMOVE, DELETE_REMOVED = (("Remove an image", index) for index in range(2))
 DIG_HOLES = "Large snapshots after a copy", 0
@@ -22,7 +22,9 @@ HOST_MOUNTS = pytest.mark.parametrize("value", ["followHostMounts=true", "follow
 
 
 def follow(block, **variables):
-    manual.run_section(*block, **{"POOL": POOL, "BACKUP": BACKUP} | variables)
+    if "IMAGE" in variables:
+        variables.setdefault("BACKUP", backup_of(variables["IMAGE"]))
+    manual.run_section(*block, **{"POOL": POOL} | variables)
 
 
 def stops(block, reason, **variables):
@@ -39,6 +41,10 @@ def image_of(volume, pool=POOL):
     return pool / f"volumes/{volume.name}.img"
 
 
+def backup_of(image):
+    return ROOT / image.name
+
+
 def filled_volume(node):
     volume = node.create(size=64 * MIB)
     overwrite(node.client.mount(volume).with_name("large"), 40 * MIB)
@@ -52,9 +58,8 @@ def test_pods_write_to_the_disk_that_replaces_a_whole_disk(node, value):
     node.start()
     volume, new = node.write(node.create(), "monday"), node.add_disk()
     follow(COPY, NEW=new.path)
-    follow(SET_ASIDE, NEW=new.path)
-    new.mount(POOL)
-    stops(SET_ASIDE, "no other disk", NEW=new.path)
+    follow(SWAP, NEW=new.path)
+    stops(SWAP, "no other disk", NEW=new.path)
     restart_if_told(node)
     node.run_pod(volume, "tuesday")
     follow(DELETE_OLD, NEW=new.path)
@@ -70,18 +75,17 @@ def test_the_last_step_notices_pods_that_still_write_to_the_old_disk(node):
     node.start()
     volume, new = node.create(), node.add_disk()
     follow(COPY, NEW=new.path)
-    follow(SET_ASIDE, NEW=new.path)
-    new.mount(POOL)
+    follow(SWAP, NEW=new.path)
     node.run_pod(volume, "tuesday")
     stops(DELETE_OLD, "no pod runs", NEW=new.path)
 
 
 @HOST_MOUNTS
-@pytest.mark.parametrize("nested", ["unmounted disk", "forgotten disk", "bind mount", "directory"])
+@pytest.mark.parametrize("nested", ["disk", "bind mount", "directory"])
 def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value, nested):
     node.values.append(value)
     node.pools["fast"] = "var/lib/loop/fast"
-    disk = node.add_disk() if nested.endswith("disk") else node.root_disk
+    disk = node.add_disk() if nested == "disk" else node.root_disk
     if nested == "directory":
         (POOL / "fast/volumes").mkdir(parents=True)
     else:
@@ -89,14 +93,13 @@ def test_a_plain_directory_moves_and_its_nested_pool_keeps_its_data(node, value,
     node.start()
     volumes = [node.write(node.create(pool), "monday") for pool in node.pools]
     snapshot, new = node.take_snapshot(volumes[0]), node.add_disk()
-    if nested == "unmounted disk":
+    if nested != "directory":
+        stops(COPY, "first unmount", NEW=new.path)
         linux.unmount(POOL / "fast")
     follow(COPY, NEW=new.path)
-    follow(SET_ASIDE, POOL=f"{POOL}/", NEW=new.path)
-    stops(SET_ASIDE, "different images", NEW=new.path)
-    stops(DELETE_OLD, "is not mounted at", NEW=new.path)
-    assert node.refusal(volumes[0]), "a pod runs from the old images"
-    new.mount(POOL)
+    follow(SWAP, POOL=f"{POOL}/", NEW=new.path)
+    stops(SWAP, "no other disk", NEW=new.path)
+    stops(DELETE_OLD, "no pod runs", NEW=new.path)
     if nested != "directory":
         disk.mount(POOL / "fast", "fast")
     restart_if_told(node)
@@ -134,7 +137,7 @@ def test_the_old_images_stay_if_the_user_overlooks_a_failed_copy(node, fs):
     new.mount(ROOT / "new", "pool")
     stops(COPY, "No space left", NEW=ROOT / "new")
     stops(COPY, "not empty", NEW=ROOT / "new")
-    stops(SET_ASIDE, "different images", NEW=ROOT / "new")
+    stops(SWAP, "different images", NEW=ROOT / "new")
     stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.read(volume) == "monday"
 
@@ -144,8 +147,28 @@ def test_the_old_images_stay_if_a_pod_has_written_after_the_copy(node):
     volume, new = node.write(node.create(), "monday"), node.add_disk()
     follow(COPY, NEW=new.path)
     node.write(volume, "tuesday")
-    stops(SET_ASIDE, "different images", NEW=new.path)
-    assert node.read(volume) == "tuesday"
+    stops(SWAP, "different images", NEW=new.path)
+    # The user overlooks the refusal.
+    node.restart()
+    file = node.client.mount(volume)
+    stops(DELETE_OLD, "is not mounted at", NEW=new.path)
+    assert file.read_text() == "tuesday"
+
+
+@HOST_MOUNTS
+def test_the_old_images_can_be_put_back_after_a_failed_swap(node, value):
+    node.values.append(value)
+    node.start()
+    volume, new = node.write(node.create(), "monday"), node.add_disk()
+    follow(COPY, NEW=new.path)
+    node.shell("mkdir broken; ln -s /bin/false broken/mount")
+    stops(SWAP, "Replace a disk", NEW=new.path, PATH=f"{ROOT}/broken:{os.environ['PATH']}")
+    stops(SWAP, "different images", NEW=new.path)
+    stops(DELETE_OLD, "is not mounted at", NEW=new.path)
+    assert node.refusal(volume), "a pod runs from the old images"
+    node.shell(f"mv {OLD}/* {POOL}; rmdir {OLD}")
+    node.restart()
+    assert node.read(volume) == "monday"
 
 
 @HOST_MOUNTS
@@ -163,9 +186,9 @@ def test_a_restore_keeps_the_old_image_until_a_pod_runs(node):
     node.start()
     volume = node.write(node.create(), "monday")
     image = image_of(volume)
-    linux.run("cp", image, BACKUP)
+    linux.run("cp", image, backup_of(image))
     node.write(volume, "mistake")
-    stops(RESTORE, "check BACKUP and IMAGE", IMAGE=BACKUP, BACKUP=image)
+    stops(RESTORE, "check BACKUP and IMAGE", IMAGE=backup_of(image), BACKUP=image)
     follow(RESTORE, IMAGE=image)
     stops(FINISH, "no pod runs", IMAGE=image)
     node.restart()
@@ -185,15 +208,50 @@ def test_a_restore_from_a_bad_backup_can_be_undone(node, damage):
     volume = node.write(node.create(), "monday")
     image = image_of(volume)
     original = image.read_bytes()
-    BACKUP.write_bytes(original[:MIB] if damage == "truncated" else os.urandom(len(original)))
+    backup_of(image).write_bytes(original[:MIB] if damage == "truncated" else os.urandom(len(original)))
     follow(RESTORE, IMAGE=image)
     assert any(file.read_bytes() == original for file in POOL.rglob("*.img"))
     assert node.refusal(volume)
     stops(FINISH, "no pod runs", IMAGE=image)
     follow(UNDO, IMAGE=image)
     stops(UNDO, "no old image", IMAGE=image)
+    stops(FINISH, "no pod runs", IMAGE=image)
+    file = node.client.mount(volume)
     follow(FINISH, IMAGE=image)
+    assert file.read_text() == "monday"
+
+
+def test_a_backup_is_not_restored_over_another_volume(node):
+    node.start()
+    first, second = (node.write(node.create(), text) for text in ("first", "second"))
+    backup = backup_of(image_of(second))
+    linux.run("cp", image_of(second), backup)
+    files = sorted(POOL.glob("volumes/*"))
+    for image in (image_of(first), POOL / "volumes/mistyped.img"):
+        stops(RESTORE, "expected a backup named", IMAGE=image, BACKUP=backup)
+    assert (node.read(first), sorted(POOL.glob("volumes/*"))) == ("first", files)
+
+
+@pytest.mark.parametrize(("fs", "tool"), [("ext4", "e2fsck"), ("xfs", "xfs_repair")])
+def test_a_repair_of_a_copy_keeps_the_damaged_image(node, fs, tool):
+    node.add_disk("var/lib/loop", size=1024 * MIB)
+    node.start()
+    volume = node.write(node.create(fs=fs, size=300 * MIB), "monday")
+    image = image_of(volume)
+    with image.open("r+b") as file:
+        file.write(bytes(2048 if fs == "ext4" else 512))
+    # The driver waits for 30 s after a recent write.
+    os.utime(image, (0, 0))
+    assert "expected ext4 or xfs" in node.refusal(volume)
+    advice = pages.section(manual.PAGE.with_name("loop-troubleshooting.md"), "Repair a volume")
+    [command] = re.findall(f"`expected ext4 or xfs`.*`({tool}.*?)`", advice)
+    damaged = node.shell(f"md5sum <{image}")
+    linux.run("cp", "--sparse=always", image, backup_of(image))
+    # e2fsck asks before each repair, and exits with 1 after a repair.
+    node.shell(f"{command} {backup_of(image)}" + " -y || [ $? = 1 ]" * (fs == "ext4"))
+    follow(RESTORE, IMAGE=image)
     assert node.read(volume) == "monday"
+    assert node.shell(f"md5sum <{image}.restore/old.img") == damaged
 
 
 def test_a_restore_on_a_full_disk_keeps_the_image_and_can_be_retried(node):
@@ -201,7 +259,7 @@ def test_a_restore_on_a_full_disk_keeps_the_image_and_can_be_retried(node):
     node.start()
     volume = filled_volume(node)
     image = image_of(volume)
-    linux.run("cp", image, BACKUP)
+    linux.run("cp", image, backup_of(image))
     node.write(volume, "tuesday")
     disk.occupy("ballast", 16 * MIB)
     stops(RESTORE, "No space left", IMAGE=image)
@@ -262,7 +320,7 @@ def test_an_unknown_image_is_removed_and_its_pool_keeps_working(node):
 def test_no_block_touches_an_image_that_a_pod_uses(node):
     node.start()
     volume, new = node.run_pod(node.create(), "monday"), node.add_disk()
-    for block in (COPY, SET_ASIDE, RESTORE, UNDO, REMOVE, DIG_HOLES):
+    for block in (COPY, SWAP, RESTORE, UNDO, REMOVE, DIG_HOLES):
         stops(block, "a pod uses", IMAGE=image_of(volume), NEW=new.path)
     stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.read(volume) == "monday"
@@ -272,7 +330,7 @@ def test_no_block_touches_an_image_that_a_pod_uses(node):
 
 
 def test_the_page_has_only_tested_blocks_and_none_runs_without_its_variables(node):
-    tested = [COPY, SET_ASIDE, DELETE_OLD, RESTORE, UNDO, FINISH, REMOVE, DELETE_REMOVED, DIG_HOLES]
+    tested = [COPY, SWAP, DELETE_OLD, RESTORE, UNDO, FINISH, REMOVE, DELETE_REMOVED, DIG_HOLES]
     assert not pages.blocks(manual.PAGE, "bash", "Btrfs")
     assert len(pages.blocks(manual.PAGE, "bash")) == len(tested)
     for block in tested:

@@ -47,8 +47,8 @@ def test_a_waiting_pod_leaves_an_image_alone_until_it_is_restored(node):
         assert "another process is writing" in node.refusal(volume)
     assert "is incomplete" in node.refusal(volume)
     assert image.read_bytes() == backup[: 9 * MIB + 1]
-    (ROOT / "backup").write_bytes(backup)
-    manual.run_section("Restore an image", BACKUP=ROOT / "backup", IMAGE=image)
+    (ROOT / image.name).write_bytes(backup)
+    manual.run_section("Restore an image", BACKUP=ROOT / image.name, IMAGE=image)
     assert node.read(volume) == "precious"
 
 

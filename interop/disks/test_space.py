@@ -207,7 +207,7 @@ def test_snapshots_stay_small_after_the_manuals_commands(node, section):
     disk = node.add_disk("mnt/disk")
     node.start()
     volume = node.write(node.create(size=64 * MIB), "precious")
-    image, backup = disk.path / f"volumes/{volume.name}.img", ROOT / "backup.img"
+    image, backup = disk.path / f"volumes/{volume.name}.img", ROOT / f"{volume.name}.img"
     linux.run("cp", "--sparse=never", image, backup)
     node.stop()
     if section == "Replace a disk":
