@@ -1,6 +1,6 @@
 """The steps of docs/guides/loop-backup.md: a backup over SSH, its restore, and a move from local-path-provisioner.
 
-The steps also run twice, with a truncated archive, and with a new volume that is too small. No test uses LUKS.
+The steps also run twice, with a truncated archive, a new volume that is too small, and failed requests.
 """
 
 import os
@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from tempfile import mkdtemp
 
 import pytest
 
@@ -52,6 +53,15 @@ head -c 20000000 /dev/urandom >large; echo secret >'a b/.private'; truncate -s 2
 ln large hard; ln -s missing link; mkfifo pipe; chown -R 1234:5678 'a b'; chmod 600 'a b/.private'; chmod 2750 'a b'"""
 DESCRIBE = """cd /data/files; find . | sort | while read -r name; do stat -c '%N %F %u:%g %a %Y' "$name"; done
 stat -c '%n %s %h' large sparse; md5sum large 'a b/.private'"""
+# Fails one request to the API server per shell: the first that is not yet listed in the file $FAILED.
+FAIL_A_REQUEST = """eval "real_$(declare -f kubectl)"
+kubectl() {
+  local request="${FUNCNAME[*]} ${BASH_LINENO[*]}"
+  if [[ $* = *--local* || -e $FAILED.$$ ]] || grep -sqxF "$request" "$FAILED"; then real_kubectl "$@"; return; fi
+  echo "$request" | tee "$FAILED.$$" >>"$FAILED"
+  echo "connection lost: $*" >&2
+  return 1
+}"""
 
 
 @pytest.fixture
@@ -170,6 +180,41 @@ def test_local_path_volume_moves_under_its_name(local_path):
     assert execute("data", DESCRIBE) == files
 
 
+@pytest.mark.timeout(1200)
+def test_a_move_keeps_the_data_whichever_request_fails(local_path):
+    create("data", "local-path", "16Mi")
+    wait_until_ready("data", seconds=120)
+    execute("data", "echo monday >/data/file")
+    kubectl("delete pod data --timeout=60s")
+    old, [file] = get("data")["spec"]["volumeName"], LOCAL_PATH.glob("*/file")
+
+    for _ in interruptions(SAVE):
+        follow("SIZE=16Mi", REPLACE, succeeds=False)
+    for _ in interruptions(REPLACE):
+        follow(DELETE_OLD, succeeds=False)
+        follow(GO_BACK)
+        assert (get("data")["spec"]["volumeName"], file.read_text()) == (old, "monday\n")
+        follow(SAVE)
+    follow(COPY)
+    new = get("data")["spec"]["volumeName"]
+    for _ in interruptions(GO_BACK):
+        assert {old, new} <= {pv["metadata"]["name"] for pv in api(VOLUMES)["items"]}
+    assert get("data")["spec"]["volumeName"] == old and new in released_volumes()
+
+    follow("SIZE=16Mi", SAVE, REPLACE, COPY)
+    start_application()
+    for _ in interruptions(DELETE_OLD):
+        assert file.read_text() == "monday\n"
+    until("the old data is deleted", lambda: old not in kubectl("get pv") and not file.exists(), 120)
+    assert not (WORK / "default.data.saved.yaml").exists()
+    for _ in interruptions(f"UNUSED_PV={new}\n{DELETE_UNUSED}"):
+        assert api(f"{VOLUMES}/{new}")["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
+    until("the unused volume is deleted", lambda: new not in released_volumes(), 60)
+    if released_volumes():
+        delete_released_volumes()
+    assert execute("data", "cat /data/file") == "monday\n"
+
+
 def test_a_rollback_keeps_all_volumes_of_two_pvcs_with_the_same_name(local_path):
     create("data", "local-path", "16Mi")
     wait_until_ready("data", seconds=120)
@@ -195,6 +240,15 @@ def test_a_rollback_keeps_all_volumes_of_two_pvcs_with_the_same_name(local_path)
     follow(*(f"set_policy {pv['metadata']['name']} Delete" for pv in api(VOLUMES)["items"]))
     kubectl("delete namespace/shop pod/data pvc/data --timeout=120s")
     until("local-path-provisioner has deleted its volumes", lambda: not api(VOLUMES)["items"], 120)
+
+
+def interruptions(step):
+    """Repeats a block until it succeeds. In each earlier run, another request fails. Yields after those runs."""
+    failed = Path(mkdtemp(dir=WORK)) / "failed"
+    while "connection lost" in (printed := follow(f"SIZE=16Mi FAILED={failed}", FAIL_A_REQUEST, step, "echo exit $?")):
+        assert not printed.endswith("exit 0\n"), "the block has ignored a failure"
+        yield
+    assert printed.endswith("exit 0\n") and failed.exists()
 
 
 def released_volumes():
