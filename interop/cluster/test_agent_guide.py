@@ -8,14 +8,16 @@ import yaml
 
 from harness import cluster, scripted, status
 from harness.cluster import NODE, WORK, api, kubectl, until
-from harness.leftovers import nothing_is_left
+from harness.leftovers import delete_workloads, nothing_is_left
 from harness.objects import is_registered
 from harness.pages import ROOT, blocks
 from harness.switching import User
+from harness.workloads import create, execute, wait_until_ready
 
 GUIDES = ROOT / "docs/guides"
 STEPS = blocks(GUIDES / "agent.md", "console")
-[COPY, VERIFY, RUN_NODES, PUBLISH, RUN_CONTROLLERS, CREATE, EXPAND, DELETE, REMOVE] = STEPS
+[COPY, VERIFY, RUN_NODES, PUBLISH, RUN_CONTROLLERS, CREATE, EXPAND, DELETE] = STEPS
+[REMOVE] = blocks(GUIDES / "agent.md", "bash")
 [MOUNTS, VOLUME] = blocks(GUIDES / "agent.md", "yaml")
 ARCHIVE = WORK / "archive"
 # Another driver's pod with the usual port of livenessprobe, and without a PriorityClass
@@ -105,9 +107,39 @@ def test_after_the_upgrade_steps_only_the_new_controllers_lead(afterwards):
     follow(reader, steps)
     assert not re.search("csi-controller|csi-driver|acme", kubectl("get pods,leases --namespace=kube-system"))
     reader.deploy()
-    assert kubectl("exec example -- cat /data/file") == "hello\n"
+    assert reader.run("kubectl exec -n $NAME example -- cat /data/file") == "hello\n"
     follow(reader, DELETE)
     nothing_is_left()
+
+
+@pytest.mark.timeout(600)
+def test_the_deletions_keep_a_users_volumes(afterwards):
+    reader, other = Reader("disk.acme.io"), Reader("other.acme.io")
+    afterwards.callback(reader.remove)
+    afterwards.callback(other.remove)
+    reader.deploy()
+    follow(reader, CREATE)
+    create("example", "example", "1Gi")
+    wait_until_ready("example")
+    execute("example", "echo monday >/data/file")
+    follow(reader, DELETE)
+    assert "not found" in reader.run(DELETE.removeprefix("$ "), fails=True)
+
+    pods = reader.pods()
+    assert "still has PVs" in reader.run(REMOVE, fails=True)
+    assert "expected the directory" in reader.run(f"DRIVER={other.driver}\n{REMOVE}", fails=True)
+    other.run("kubectl apply -n $NAME -f volume.yaml")
+    assert "still has persistentvolumeclaim/example" in other.run(REMOVE, fails=True)
+    follow(other, DELETE)
+    assert (reader.pods(), execute("example", "cat /data/file")) == (pods, "monday\n")
+    execute("example", "rm /data/file")
+    delete_workloads()
+    nothing_is_left()
+
+    # The removal fails halfway. `reader.remove` repeats it.
+    reader.run("mv node-rbac.yaml misplaced")
+    assert "does not exist" in reader.run(REMOVE, fails=True)
+    reader.run("mv misplaced node-rbac.yaml; kubectl get namespace $NAME")
 
 
 def publish_version_and_remove_taint(reader):
@@ -194,7 +226,8 @@ class Reader(User):
         return {"yes": True, "no": False}[self.run(command).strip()]
 
     def remove(self):
-        follow(self, REMOVE)
+        self.run(REMOVE)
+        assert "not found" in self.run(REMOVE, fails=True)
         until("the kubelet forgets the driver", lambda: not is_registered(self.driver), 30)
         assert status.PREFIX + self.driver not in kubectl(f"get csinode {NODE} -o jsonpath={{.metadata.annotations}}")
 
