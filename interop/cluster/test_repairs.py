@@ -31,7 +31,7 @@ def test_a_terminating_pvc_is_recreated_with_its_disk(pv, deletes_pv):
     kubectl("delete --wait=false pvc/data" + f" pv/{pv}" * deletes_pv)
     assert "not found" in follow(RETAIN, "NAMESPACE=other", succeeds=False)
     for _ in range(2):
-        assert f"retained: {pv}" in follow(RETAIN)
+        assert f"retained: {pv} of default/data" in follow(RETAIN)
     assert "got Bound" in follow(RESERVE, f"PV={pv}", succeeds=False)
     kubectl("delete pod data --timeout=60s")
     if deletes_pv:

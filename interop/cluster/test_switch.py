@@ -138,12 +138,17 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
         assert found == [(node_pod["metadata"]["uid"], None)]
 
     user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
-    assert "lacks OnDelete" in user.follow("protected", fails=True)
+    # The user overlooks the refusal, and switches.
+    [switch] = blocks(PAGE, "bash", "3. Switch")
+    assert user.follow("protected", f"|| {switch}", fails=True).count("lacks OnDelete") == 2
     user.run("sed --in-place s/RollingUpdate/OnDelete/ $CHART/templates/driver.yaml")
     # Helm records this revision with OnDelete, but Kubernetes rejects the DaemonSet.
     user.run("sed --in-place 's/mountPropagation: Bi/mountPropagation: Uni/' $CHART/templates/driver.yaml")
     assert "Unidirectional" in user.follow("protected", fails=True)
     user.run("sed --in-place s/Unidirectional/Bidirectional/ $CHART/templates/driver.yaml")
+    user.environment["VERSION"] = ""
+    assert "VERSION: parameter null" in user.follow("protected", fails=True)
+    user.environment["VERSION"] = "1.0.0"
     assert "protected" in user.follow("protected").splitlines()
     assert "leaderElection: false" in user.run("helm get values $RELEASE -n $NAMESPACE")
 

@@ -137,9 +137,20 @@ def test_the_old_images_stay_if_the_user_overlooks_a_failed_copy(node, fs):
     new.mount(ROOT / "new", "pool")
     stops(COPY, "No space left", NEW=ROOT / "new")
     stops(COPY, "not empty", NEW=ROOT / "new")
-    stops(SWAP, "different images", NEW=ROOT / "new")
+    stops(SWAP, "different files", NEW=ROOT / "new")
     stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.read(volume) == "monday"
+
+
+def test_a_whole_disk_stays_if_another_file_was_not_copied_completely(node):
+    node.add_disk("var/lib/loop")
+    node.start()
+    new = node.add_disk()
+    overwrite(POOL / "archive", 2 * MIB)
+    follow(COPY, NEW=new.path)
+    os.truncate(new.path / "archive", MIB)
+    stops(SWAP, "different files", NEW=new.path)
+    assert (POOL / "archive").stat().st_size == 2 * MIB
 
 
 def test_the_old_images_stay_if_a_pod_has_written_after_the_copy(node):
@@ -147,7 +158,7 @@ def test_the_old_images_stay_if_a_pod_has_written_after_the_copy(node):
     volume, new = node.write(node.create(), "monday"), node.add_disk()
     follow(COPY, NEW=new.path)
     node.write(volume, "tuesday")
-    stops(SWAP, "different images", NEW=new.path)
+    stops(SWAP, "different files", NEW=new.path)
     # The user overlooks the refusal.
     node.restart()
     file = node.client.mount(volume)
@@ -163,7 +174,7 @@ def test_the_old_images_can_be_put_back_after_a_failed_swap(node, value):
     follow(COPY, NEW=new.path)
     node.shell("mkdir broken; ln -s /bin/false broken/mount")
     stops(SWAP, "Replace a disk", NEW=new.path, PATH=f"{ROOT}/broken:{os.environ['PATH']}")
-    stops(SWAP, "different images", NEW=new.path)
+    stops(SWAP, "different files", NEW=new.path)
     stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.refusal(volume), "a pod runs from the old images"
     node.shell(f"mv {OLD}/* {POOL}; rmdir {OLD}")
@@ -219,6 +230,20 @@ def test_a_restore_from_a_bad_backup_can_be_undone(node, damage):
     file = node.client.mount(volume)
     follow(FINISH, IMAGE=image)
     assert file.read_text() == "monday"
+
+
+def test_trying_a_second_backup_keeps_the_original(node):
+    node.start()
+    volume = node.write(node.create(), "monday")
+    image, elsewhere = image_of(volume), node.add_disk().path / "kept"
+    linux.run("cp", image, backup_of(image))
+    node.write(volume, "tuesday")
+    original = image.read_bytes()
+    follow(RESTORE, IMAGE=image)
+    stops(RESTORE, "move it to another disk", IMAGE=image)
+    linux.run("mv", f"{image}.restore", elsewhere)
+    follow(RESTORE, IMAGE=image)
+    assert (node.read(volume), (elsewhere / "old.img").read_bytes()) == ("monday", original)
 
 
 def test_a_backup_is_not_restored_over_another_volume(node):
