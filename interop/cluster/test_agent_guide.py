@@ -126,7 +126,8 @@ def test_the_deletions_keep_a_users_volumes(afterwards):
     assert "not found" in reader.run(DELETE.removeprefix("$ "), fails=True)
 
     pods = reader.pods()
-    assert "still has PVs" in reader.run(REMOVE, fails=True)
+    for mistake in ("", "DRIVER=$NAME\n"):
+        assert "still has PVs" in reader.run(mistake + REMOVE, fails=True)
     assert "expected the directory" in reader.run(f"DRIVER={other.driver}\n{REMOVE}", fails=True)
     other.run("kubectl apply -n $NAME -f volume.yaml")
     assert "still has persistentvolumeclaim/example" in other.run(REMOVE, fails=True)

@@ -126,6 +126,9 @@ def test_backup_of_a_running_pod_is_restored(ssh_server):
     unused = [get("data")["spec"]["volumeName"]]
     assert "restored" not in follow(retry, *restore[:2], "SIZE=16Mi", RESTORE, succeeds=False)
     assert "no application runs" in follow(f"UNUSED_PV={unused[0]}", DELETE_UNUSED, succeeds=False)
+    start_application()
+    assert "has not finished" in follow(f"UNUSED_PV={unused[0]}", DELETE_UNUSED, succeeds=False)
+    kubectl("delete pod data --timeout=60s")
     unused.append(get("data")["spec"]["volumeName"])
     assert "restored" in follow(retry, *restore)
     start_application()

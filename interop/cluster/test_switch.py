@@ -137,6 +137,12 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
         found = [(pod["metadata"]["uid"], pod["metadata"].get("deletionTimestamp")) for pod in pods("node")]
         assert found == [(node_pod["metadata"]["uid"], None)]
 
+    for value in ("", "true"):
+        user.environment["FUSE"] = value
+        assert "lacks OnDelete" in user.follow("helm upgrade", fails=True)
+    user.environment |= {"FUSE": "no", "CHART": f"{url}.typo"}
+    assert user.follow("helm pull", "|| echo $CHART").startswith(f"{url}.typo\n")
+    user.environment["CHART"] = url
     user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
     # The user overlooks the refusal, and switches.
     [switch] = blocks(PAGE, "bash", "3. Switch")
@@ -158,6 +164,9 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
     expect_same_pod(False)
     user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
     user.follow("helm upgrade", "--post-renderer-args --nodes")
+    # Helm would delete a DaemonSet that gets another name.
+    user.run("sed --in-place 's/{name: node}/{name: renamed}/' $CHART/templates/driver.yaml")
+    assert "lacks OnDelete" in user.follow("helm upgrade", fails=True)
     assert "already protected" in user.follow("protected")
     assert "lacks OnDelete" in user.follow("helm rollback", fails=True)
     expect_same_pod(True)
@@ -165,6 +174,7 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
     [user.environment["REVISION"]] = re.findall(r"(?m)^(\d+).*\sOnDelete\s*$", history)
     for _ in range(2):
         user.follow("helm rollback")
+    assert "lacks OnDelete" in user.follow("helm upgrade", fails=True)
     expect_controllers(False, "restored")
     expect_same_pod(False)
 

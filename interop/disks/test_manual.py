@@ -338,7 +338,8 @@ def test_an_unknown_image_is_removed_and_its_pool_keeps_working(node):
     follow(REMOVE, IMAGE=image_of(unknown))
     assert node.command("confirm-disk", "default", "--yes").returncode == 0
     stops(DELETE_REMOVED, "KEPT", IMAGE=image_of(unknown))
-    follow(DELETE_REMOVED, IMAGE=image_of(unknown), KEPT="unknown")
+    stops(DELETE_REMOVED, "not a complete copy", IMAGE=image_of(unknown), KEPT=f"unknown:{other.id}")
+    follow(DELETE_REMOVED, IMAGE=image_of(unknown), KEPT=f"unknown:{unknown.id}")
     assert (node.read(other), list(POOL.rglob("*.img"))) == ("monday", [image_of(other)])
 
 

@@ -30,6 +30,7 @@ class User:
             "CHART": str(CHART),
             "VERSION": "1.0.0",
             "REVISION": "1",
+            "FUSE": "no",
             "IMAGE": IMAGE,
             "WORKLOAD": "Deployment/controller",
             "APP_NAMESPACE": "default",
