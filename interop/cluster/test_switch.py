@@ -185,6 +185,8 @@ def test_no_step_undoes_a_fuse_protection_that_was_patched_in(afterwards):
     kubectl("patch daemonset node --namespace=storage --patch 'spec: {updateStrategy: {type: OnDelete}}'")
     assert "lacks OnDelete" in user.follow("helm upgrade", "--post-renderer-args --nodes", fails=True)
     assert "lacks OnDelete" in user.follow("helm rollback", fails=True)
+    typed = "; NAMESPACE=other; guarded helm upgrade acme $CHART -n storage"
+    assert "expected upgrade" in user.follow("guarded()", typed, fails=True)
     assert api("/apis/apps/v1/namespaces/storage/daemonsets/node")["spec"]["updateStrategy"]["type"] == "OnDelete"
 
 
