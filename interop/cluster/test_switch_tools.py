@@ -32,6 +32,8 @@ def test_kubectl_apply_of_an_exported_workload(afterwards):
     user = User(3)
     user.install(afterwards)
     expect_controllers(False, "before")
+    # The export has a resourceVersion, so a later status update would cause a conflict.
+    user.follow("kubectl rollout status")
     user.run(f"{RENDER} | {SWITCH} --format=kustomize | sed '1,/^---$/d' | {APPLY}")
     assert "do not apply" in user.run(f"kubectl get deploy -n $NAMESPACE -o yaml | {SWITCH} | {APPLY}")
     expect_controllers(True, "switched")
