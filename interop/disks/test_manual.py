@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 
 import pytest
 
@@ -43,6 +44,16 @@ def image_of(volume, pool=POOL):
 
 def backup_of(image):
     return ROOT / image.name
+
+
+def path_with_failing(program, first_argument="*"):
+    """Returns a PATH in which a program fails if its first argument matches a shell pattern."""
+    file = ROOT / "broken" / program
+    file.parent.mkdir(exist_ok=True)
+    failure = f"case $1 in {first_argument}) echo interrupted; exit 1; esac"
+    file.write_text(f'#!/bin/sh\n{failure}\nexec {shutil.which(program)} "$@"\n')
+    file.chmod(0o755)
+    return f"{file.parent}:{os.environ['PATH']}"
 
 
 def filled_volume(node):
@@ -172,8 +183,7 @@ def test_the_old_images_can_be_put_back_after_a_failed_swap(node, value):
     node.start()
     volume, new = node.write(node.create(), "monday"), node.add_disk()
     follow(COPY, NEW=new.path)
-    node.shell("mkdir broken; ln -s /bin/false broken/mount")
-    stops(SWAP, "Replace a disk", NEW=new.path, PATH=f"{ROOT}/broken:{os.environ['PATH']}")
+    stops(SWAP, "interrupted", NEW=new.path, PATH=path_with_failing("mount"))
     stops(SWAP, "different files", NEW=new.path)
     stops(DELETE_OLD, "is not mounted at", NEW=new.path)
     assert node.refusal(volume), "a pod runs from the old images"
@@ -230,6 +240,34 @@ def test_a_restore_from_a_bad_backup_can_be_undone(node, damage):
     file = node.client.mount(volume)
     follow(FINISH, IMAGE=image)
     assert file.read_text() == "monday"
+
+
+def test_a_whole_disk_can_be_mounted_again_after_a_failed_swap(node):
+    old, new = node.add_disk("var/lib/loop"), node.add_disk()
+    node.start()
+    volume = node.write(node.create(), "monday")
+    follow(COPY, NEW=new.path)
+    stops(SWAP, "interrupted", NEW=new.path, PATH=path_with_failing("mount"))
+    stops(SWAP, "different files", NEW=new.path)
+    stops(DELETE_OLD, "is not mounted at", NEW=new.path)
+    old.mount(POOL)
+    node.restart()
+    assert node.read(volume) == "monday"
+
+
+@pytest.mark.parametrize(("block", "source"), [(RESTORE, "*/part"), (UNDO, "*/old.img")])
+def test_the_old_image_survives_a_failure_between_two_renames(node, block, source):
+    node.start()
+    volume = node.create()
+    image = image_of(volume)
+    linux.run("cp", image, backup_of(image))
+    node.write(volume, "tuesday")
+    if block == UNDO:
+        follow(RESTORE, IMAGE=image)
+    stops(block, "interrupted", IMAGE=image, PATH=path_with_failing("mv", source))
+    stops(FINISH, "no pod runs", IMAGE=image)
+    follow(UNDO, IMAGE=image)
+    assert node.read(volume) == "tuesday"
 
 
 def test_trying_a_second_backup_keeps_the_original(node):
