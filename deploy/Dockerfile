@@ -17,6 +17,8 @@
 #
 #   docker build -f deploy/Dockerfile --target csi-driver-loop -t local.invalid/csi-driver-loop:VERSION .
 #
+# Users copy the scripts loop-disk and loop-volume from that image's /usr/bin.
+#
 # Each image has our license and the notices of the linked libraries in /licenses.
 
 FROM rust:1.95-slim-bookworm@sha256:d7482085ff5b415f84dba5647ae71606650bdef00db7aeb69f4b3d170c3e4082 AS source
@@ -26,6 +28,7 @@ COPY . .
 FROM source AS driver
 RUN cargo build --profile dist-loop --locked --package csi-driver-loop \
  && install -D target/dist-loop/csi-driver-loop /image/usr/bin/csi-driver-loop \
+ && install deploy/loop-disk deploy/loop-volume /image/usr/bin/ \
  && scripts/notices /image/licenses "$(uname -m)-unknown-linux-gnu" --package csi-driver-loop
 
 # Debian 13's xfsprogs makes filesystems that Linux 5.10 cannot mount, unless the driver sets `mkfs_options`.

@@ -122,6 +122,8 @@ KUBECTL = [*PLAIN_KUBECTL, f"--kubeconfig={WORK}/admin.kubeconfig"]
 # What the image of our own driver has in it
 DRIVER = ["csi-driver-loop", "losetup", "mount", "fsfreeze"]
 DRIVER += ["mkfs.ext4", "debugfs", "resize2fs", "e2fsck", "fsck.ext4", "mkfs.xfs", "xfs_growfs"]
+# Users copy these scripts of deploy/ from that image, with `cat`.
+DRIVER += ["loop-disk", "loop-volume", "cat"]
 # The upstream sidecars under whose names csi-identity can run
 SIDECARS = ["csi-provisioner", "csi-attacher", "csi-resizer", "csi-snapshotter"]
 SIDECARS += ["csi-node-driver-registrar", "livenessprobe"]
@@ -363,7 +365,7 @@ def import_image(
             (root / file).parent.mkdir(parents=True, exist_ok=True)
             (root / file).write_text(text)
         for program in programs:
-            path = shutil.which(program, path=f"{built}:{os.environ['PATH']}:/usr/sbin:/sbin")
+            path = shutil.which(program, path=f"{built}:{INTEROP.parent}/deploy:{os.environ['PATH']}:/usr/sbin:/sbin")
             if not path:
                 raise Failure(f"cannot make the image {name}: {program} is not in {built}")
             shutil.copy(path, binaries)
