@@ -150,6 +150,9 @@ struct ChannelState {
     /// The latest connection to the server, which may have closed. It is `None` before the first
     /// connection.
     connection: Mutex<Option<Http2Connection>>,
+    /// Whether a call may open a new connection, which is false for a [pinned](Channel::pinned)
+    /// channel.
+    may_connect: bool,
 }
 
 /// An HTTP/2 connection to a gRPC server.
@@ -170,8 +173,26 @@ impl Channel {
             // Parsing cannot fail, because the placeholder consists only of letters.
             other => placeholder(&other.text(&endpoint)).parse().unwrap_or(localhost),
         };
-        let options = options.clone();
-        Self(Arc::new(ChannelState { endpoint, options, authority, connection: Mutex::default() }))
+        Self(Arc::new(ChannelState {
+            endpoint,
+            options: options.clone(),
+            authority,
+            connection: Mutex::default(),
+            may_connect: true,
+        }))
+    }
+
+    /// Returns a channel that shares this channel's current connection, and never opens another.
+    /// All its calls therefore reach the same server process. Once that connection has closed, or
+    /// if this channel has not connected yet, they fail with UNAVAILABLE.
+    pub async fn pinned(&self) -> Self {
+        Self(Arc::new(ChannelState {
+            endpoint: self.0.endpoint.clone(),
+            options: self.0.options.clone(),
+            authority: self.0.authority.clone(),
+            connection: Mutex::new(self.0.connection.lock().await.clone()),
+            may_connect: false,
+        }))
     }
 
     /// Returns the server's endpoint.
@@ -248,6 +269,10 @@ impl ChannelState {
             && !connection.request_sender.is_closed()
         {
             return Ok(connection.clone());
+        }
+        if !self.may_connect {
+            let path = self.endpoint.path().to_owned();
+            return Err(ConnectError::Failed { path, reason: "the connection was lost".into() });
         }
         let connection = self.open_connection().await?;
         *current = Some(connection.clone());

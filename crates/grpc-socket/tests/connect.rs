@@ -11,6 +11,7 @@ use csi_proto::pluginregistration::v1::InfoRequest;
 use csi_proto::pluginregistration::v1::registration_client::RegistrationClient;
 use grpc_socket::{Channel, ConnectOptions, Endpoint, PathWatch, ServeOptions};
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::{TEST_TIMEOUT, TestServer, run_unprivileged, temp_dir, with_timeout};
 
@@ -126,6 +127,26 @@ async fn client_channel_reconnects_after_the_server_restarts() {
         with_timeout(channel.closed()).await;
         server = TestServer::start_in(server.directory, ServeOptions::default());
     }
+}
+
+#[tokio::test]
+async fn a_pinned_channel_works_until_the_server_restarts_and_never_reaches_the_new_server() {
+    let get_info = async |channel: &Channel| {
+        RegistrationClient::new(channel.clone()).get_info(InfoRequest {}).await
+    };
+    let server = TestServer::start(ServeOptions::default());
+    let channel = Channel::new(server.endpoint.clone(), &ConnectOptions::default());
+    assert_eq!(get_info(&channel.pinned().await).await.unwrap_err().code(), Code::Unavailable);
+    get_info(&channel).await.unwrap();
+    let pinned = channel.pinned().await;
+    get_info(&pinned).await.unwrap();
+
+    server.stop.send(()).unwrap();
+    with_timeout(server.result).await.unwrap().unwrap();
+    with_timeout(pinned.closed()).await;
+    let _server = TestServer::start_in(server.directory, ServeOptions::default());
+    get_info(&channel).await.unwrap();
+    assert_eq!(get_info(&pinned).await.unwrap_err().code(), Code::Unavailable);
 }
 
 #[tokio::test(start_paused = true)]
