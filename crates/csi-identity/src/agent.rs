@@ -9,14 +9,18 @@
 //! | [`registration`] | registers the driver with the kubelet |
 //! | [`health`] | serves the health endpoints and `/metrics` |
 //! | [`prober`] | calls Probe, once for all concurrent callers |
+//! | [`probe_schedule`] | decides when the next periodic Probe is due |
+//! | [`health_log`] | logs the changes that Probe shows |
 //! | [`monitor`] | shows the readiness and the registration to other code in the process |
 //! | [`deleted_mounts`] | notices that a mounted directory was deleted |
 
 mod deleted_mounts;
 mod driver_changes;
 mod health;
+mod health_log;
 pub(crate) mod monitor;
 pub(crate) mod options;
+pub(crate) mod probe_schedule;
 pub(crate) mod prober;
 pub(crate) mod registration;
 

@@ -150,6 +150,7 @@ mod timeout;
 pub use agent::Agent;
 pub use agent::monitor::Monitor;
 pub use agent::options::{AgentOptions, RegisterWhen, parse_duration};
+pub use agent::probe_schedule::ProbeOutcome;
 pub use agent::registration::{AgentStatus, RegistrationState};
 pub use backoff::Backoff;
 pub use checks::{Check, Checks, OnFailure};

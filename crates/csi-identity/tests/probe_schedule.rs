@@ -7,8 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
-use csi_identity::proto::csi::v1::{ProbeRequest, ProbeResponse};
-use csi_identity::{Listener, Metrics, Monitor, Readiness};
+use csi_identity::proto::csi::v1::{
+    GetPluginInfoRequest, GetPluginInfoResponse, ProbeRequest, ProbeResponse,
+};
+use csi_identity::{Agent, Listener, Metrics, Monitor, Readiness};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::service::Routes;
@@ -20,10 +22,11 @@ use crate::{RunningPlugin, TEST_TIMEOUT, new_plugin, wait_until};
 const INTERVAL: Duration = Duration::from_secs(5);
 const SECOND: Duration = Duration::from_secs(1);
 
-type ProbeResult = Result<bool, Code>;
+type ProbeResult = Result<bool, (Code, &'static str)>;
 const READY: ProbeResult = Ok(true);
 const NOT_READY: ProbeResult = Ok(false);
-const ERROR: ProbeResult = Err(Code::Internal);
+const NOT_READY_ERROR: ProbeResult = Err((Code::FailedPrecondition, "NOT_READY: starting"));
+const ERROR: ProbeResult = Err((Code::Internal, "login failed"));
 
 /// A driver whose Probe returns a list of results, and then repeats the last result.
 #[derive(Clone)]
@@ -54,13 +57,31 @@ impl ScriptedDriver {
 
 #[tonic::async_trait]
 impl Identity for ScriptedDriver {
+    async fn get_plugin_info(
+        &self,
+        _: Request<GetPluginInfoRequest>,
+    ) -> Result<Response<GetPluginInfoResponse>, Status> {
+        let name = "disk.acme.io".to_owned();
+        Ok(Response::new(GetPluginInfoResponse { name, ..Default::default() }))
+    }
+
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         let mut times = self.call_times.lock().unwrap();
         let result = self.results[times.len().min(self.results.len() - 1)];
         times.push(Instant::now());
-        let ready = result.map_err(|code| Status::new(code, "login failed"))?;
+        let ready = result.map_err(|(code, message)| Status::new(code, message))?;
         Ok(Response::new(ProbeResponse { ready: Some(ready) }))
     }
+}
+
+async fn stop_driver(node: &TestNode, server: JoinHandle<()>) {
+    // The link keeps the next socket from getting the same inode within one tick of the kernel.
+    let socket = node.driver_socket();
+    let link = socket.path().with_extension("old");
+    _ = fs::remove_file(&link);
+    fs::hard_link(socket.path(), link).unwrap();
+    server.abort();
+    server.await.unwrap_err();
 }
 
 fn keep_probing(monitor: Monitor, interval: Duration) -> Monitor {
@@ -130,6 +151,51 @@ async fn a_starting_driver_is_probed_every_second_or_at_a_shorter_interval() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_error_not_ready_is_probed_like_ready_false() {
+    assert_eq!(pauses_after(&[NOT_READY_ERROR; 5], INTERVAL).await, [0.1, 0.2, 0.4, 0.8, 1.0]);
+    let results = [READY, NOT_READY_ERROR, NOT_READY_ERROR, ERROR, NOT_READY_ERROR];
+    assert_eq!(pauses_after(&results, INTERVAL).await, [5.0, 5.0, 5.0, 10.0, 5.0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_with_only_the_code_or_only_the_prefix_of_not_ready_has_a_backoff() {
+    for error in [
+        (Code::FailedPrecondition, "login failed"),
+        (Code::FailedPrecondition, "array: NOT_READY: login failed"),
+        (Code::Unavailable, "NOT_READY: login failed"),
+    ] {
+        assert_eq!(pauses_after(&[Err(error); 2], INTERVAL).await, [10.0, 20.0], "{error:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_quick_probes_of_each_start_end_after_a_minute() {
+    let node = TestNode::new();
+    for (start, result) in [NOT_READY, NOT_READY_ERROR].into_iter().enumerate() {
+        let (driver, server) = ScriptedDriver::start(&node, &[result; 65]);
+        if start == 0 {
+            monitor_socket(&node, 30 * SECOND);
+        }
+        // The first four pauses take 1.5 s.
+        assert_eq!(driver.pauses().await[4..], [&[1.0; 59][..], &[30.0; 2]].concat());
+        stop_driver(&node, server).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registration_that_waits_for_the_driver_also_probes_quickly_for_only_a_minute() {
+    for result in [NOT_READY, NOT_READY_ERROR] {
+        let node = TestNode::new();
+        let (driver, _) = ScriptedDriver::start(&node, &[result; 75]);
+        let agent = Agent::bind(node.driver_socket(), node.agent_options()).await.unwrap();
+        tokio::spawn(agent.wait_for_readiness(Duration::MAX).run_until(pending()));
+        let pauses = driver.pauses().await;
+        assert_eq!(pauses[8..60], [1.0; 52]);
+        assert_eq!(pauses[72..], [5.0; 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_ready_driver_an_outage_and_errors_are_not_probed_faster() {
     assert_eq!(pauses_after(&[READY, READY, NOT_READY, NOT_READY], INTERVAL).await, [5.0; 4]);
     assert_eq!(pauses_after(&[READY, ERROR, NOT_READY], INTERVAL).await, [5.0, 10.0, 5.0]);
@@ -152,11 +218,7 @@ async fn a_restarted_driver_is_probed_like_a_starting_driver() {
         let (old_driver, server) = ScriptedDriver::start(&node, &[READY, last_result]);
         monitor_socket(&node, INTERVAL);
         old_driver.pauses().await;
-        // The link keeps the new socket from getting the same inode within one tick of the kernel.
-        let socket = node.driver_socket();
-        fs::hard_link(socket.path(), socket.path().with_extension("old")).unwrap();
-        server.abort();
-        server.await.unwrap_err();
+        stop_driver(&node, server).await;
         let start = Instant::now();
         let (driver, _) = ScriptedDriver::start(&node, &[NOT_READY, NOT_READY, READY, NOT_READY]);
         assert_eq!(driver.pauses().await, [0.1, 0.2, 5.0, 5.0]);

@@ -3,17 +3,12 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use grpc_socket::{Endpoint, PathWatch};
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use crate::ReadinessHandle;
-
-/// The time from an event to its Probe call. It combines a burst of changes, and lets a driver
-/// listen on the socket that it has just created.
-const SETTLE_TIME: Duration = Duration::from_millis(100);
 
 /// The inode and the modification time of a socket. Unlike its ctime, both survive a `chmod`.
 type SocketId = (u64, SystemTime);
@@ -38,19 +33,16 @@ impl DriverChanges {
     /// Waits for an event that has happened since this method last returned.
     pub(super) async fn next(&mut self) {
         match self {
-            Self::Readiness(transitions) => {
-                // `changed` cannot fail, because the prober holds the sender.
-                _ = transitions.changed().await;
-                sleep(SETTLE_TIME).await;
-                transitions.mark_unchanged();
-            }
-            Self::Starts { watch, path, known_id } => {
-                while socket_id(path).is_none_or(|id| Some(id) == *known_id) {
-                    watch.changed().await;
+            // `changed` cannot fail, because the prober holds the sender.
+            Self::Readiness(transitions) => _ = transitions.changed().await,
+            Self::Starts { watch, path, known_id } => loop {
+                let id = socket_id(path);
+                if id.is_some() && id != *known_id {
+                    *known_id = id;
+                    return;
                 }
-                sleep(SETTLE_TIME).await;
-                *known_id = socket_id(path);
-            }
+                watch.changed().await;
+            },
         }
     }
 }

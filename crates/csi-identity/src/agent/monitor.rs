@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use grpc_socket::Endpoint;
+use grpc_socket::{Channel, Endpoint};
 use tokio::sync::watch;
 
 use crate::agent::prober::Prober;
-use crate::{AgentStatus, Metrics, Readiness};
+use crate::{AgentStatus, Metrics, ProbeOutcome, Readiness};
 
 /// A handle with which code in the same process watches the readiness and the registration of a
 /// driver.
@@ -75,14 +75,21 @@ impl Monitor {
     }
 
     /// Calls Probe now, and again whenever `interval` passes without a Probe. If several tasks run
-    /// this method, the shortest interval applies. While Probe returns errors, the delay grows to
-    /// at most six times `interval`.
+    /// this method, the shortest interval applies. While Probe returns errors other than NOT_READY,
+    /// the delay grows to at most six times `interval`.
     ///
     /// A driver in this process is also probed when its readiness changes. A driver in another
-    /// process is probed when it creates its socket, and then at least once a second while it
-    /// returns `ready: false` and has not been ready yet.
+    /// process is probed when it creates its socket. While it then returns `ready: false` or
+    /// NOT_READY and has not been ready yet, it is probed at least once a second, for up to a minute.
     pub async fn keep_probing(&self, interval: Duration) -> Infallible {
         self.prober.keep_probing(interval).await
+    }
+
+    /// Calls Probe over `channel`, to learn whether the process behind that channel is ready. An
+    /// error of the driver is logged, but the driver's [readiness](Self::readiness) does not change.
+    #[doc(hidden)]
+    pub async fn probe_over(&self, channel: Channel) -> ProbeOutcome {
+        self.prober.probe_over(channel).await
     }
 
     /// Lets a Probe call take up to `timeout` before the driver's [readiness](Self::readiness) is

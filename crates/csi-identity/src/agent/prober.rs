@@ -18,14 +18,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use grpc_socket::{ConnectError, Endpoint};
+use grpc_socket::{Channel, Endpoint};
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use crate::agent::driver_changes::DriverChanges;
-use crate::identity::service::RESTART_HELPS_KEY;
+use crate::agent::health_log::HealthLog;
+use crate::agent::probe_schedule::{ProbeOutcome, ProbeSchedule, QUICK_PROBE_PERIOD};
+use crate::identity::service::{NOT_READY_PREFIX, RESTART_HELPS_KEY};
 use crate::text::one_line;
 use crate::{Backoff, CallError, Client, Metrics, Readiness, ReadinessHandle};
 
@@ -55,16 +57,9 @@ const MAX_SLOW_PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout of the GetPluginInfo call that gets the driver's name for the metrics.
 const NAME_QUERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The maximum factor by which the interval between Probe calls is multiplied while Probe returns
-/// errors. Some drivers log in to the storage array for each Probe, so frequent calls with a wrong
-/// password could lock the account.
-const MAX_BACKOFF_FACTOR: u32 = 6;
-
-/// How long a new driver may be unready before that causes a warning or a backoff.
-const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
-
-/// The first pause between the Probe calls to a starting driver. Each later pause is twice as long.
-const FIRST_STARTUP_DELAY: Duration = Duration::from_millis(100);
+/// The interval between periodic Probe calls if `keep_probing` has set none. It is the default of
+/// `--probe-interval`.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A client that calls Probe on one driver, and publishes the driver's readiness and storage
 /// problems through watch channels.
@@ -92,6 +87,8 @@ pub(crate) struct Prober {
     /// was not called. With this timeout, a Probe call keeps running after the HTTP health request
     /// has timed out.
     slow_probe_timeout: Mutex<Duration>,
+    /// The interval that `keep_probing` has received last, or `None` if that method was not called.
+    interval: Mutex<Option<Duration>>,
     /// The lock that is held while a GetPluginInfo call for the driver's name is in flight.
     name_query: tokio::sync::Mutex<()>,
     history: Mutex<ProbeHistory>,
@@ -129,32 +126,23 @@ struct ProbeCall {
 /// The results of earlier Probe calls that a [`Prober`] remembers.
 #[derive(Debug, Default)]
 struct ProbeHistory {
-    /// The start time of the newest Probe call that has finished.
-    probed_at: Option<Instant>,
+    schedule: ProbeSchedule,
+    log: HealthLog,
     /// The driver's readiness according to the newest Probe call that has finished.
     readiness: Option<Readiness>,
-    /// The time at which `keep_probing` last noticed a new socket of the driver.
-    socket_created_at: Option<Instant>,
-    /// Whether the driver has been ready since it created its socket.
-    has_been_ready: bool,
-    /// Whether the driver has not been ready yet, and returns `ready: false` or does not listen on
-    /// its socket yet.
-    is_starting: bool,
     /// The storage problems that the driver listed in its latest Probe response, as one line, or
     /// `None` if it listed none.
     faults: Option<String>,
     /// Whether [`FIRST_CHECK_RESULTS_TIMEOUT`] has passed since the start. From then on, a
     /// background check without a result makes the driver count as not ready.
     has_waited_for_checks: bool,
-    /// Whether a process has ever listened on the driver's socket.
-    has_driver_started: bool,
-    /// The problem that was logged last, or `None` if the driver has been ready since then.
-    logged_error: Option<String>,
 }
 
 impl Prober {
     pub(crate) fn new(metrics: Metrics, in_process_readiness: Option<ReadinessHandle>) -> Self {
-        Self { metrics, in_process_readiness, ..Self::default() }
+        let schedule = ProbeSchedule::new(in_process_readiness.is_some());
+        let history = Mutex::new(ProbeHistory { schedule, ..ProbeHistory::default() });
+        Self { metrics, in_process_readiness, history, ..Self::default() }
     }
 
     /// Sets the driver's socket and the probe timeout. Probe calls wait until this method has been
@@ -231,79 +219,79 @@ impl Prober {
         }
     }
 
-    /// Calls Probe whenever `interval` has passed since the latest call, and after each of the
-    /// [`DriverChanges`].
+    /// Calls Probe now, and whenever the [`ProbeSchedule`] says so.
     pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> Infallible {
         let target = self.target.wait().await;
         let mut changes = DriverChanges::new(&target.endpoint, self.in_process_readiness.as_ref());
+        *lock(&self.interval) = Some(interval);
+        lock(&self.history).schedule.force_call(Instant::now());
         loop {
             tokio::select! {
-                never = self.probe_periodically(target, interval) => return never,
-                () = changes.next() => {}
-            }
-            if matches!(changes, DriverChanges::Starts { .. }) {
-                let mut history = lock(&self.history);
-                history.has_been_ready = false;
-                history.socket_created_at = Some(Instant::now());
-            }
-            // A call in flight may return the state from before the change.
-            if let Some(call) = &mut *lock(&self.latest_call) {
-                call.shared_until = Instant::now();
+                biased;
+                () = changes.next() => self.on_driver_change(),
+                () = self.probe_when_due(target, interval) => {}
             }
         }
     }
 
-    /// Calls Probe now, and whenever `interval` has passed since the latest call. The interval is
-    /// shorter while a driver in another process starts, and grows while it returns errors.
-    async fn probe_periodically(
-        self: &Arc<Self>,
-        target: &ProbeTarget,
-        interval: Duration,
-    ) -> Infallible {
-        let mut backoff_factor = 1;
-        let mut startup_delay = FIRST_STARTUP_DELAY;
+    /// Makes a Probe call due soon, after one of the [`DriverChanges`].
+    fn on_driver_change(&self) {
+        // A call in flight may return the state from before the change.
+        if let Some(call) = &mut *lock(&self.latest_call) {
+            call.shared_until = Instant::now();
+        }
+        let mut history = lock(&self.history);
+        history.schedule.on_change(Instant::now());
+        history.log.log_startup_error();
+    }
+
+    /// Waits until the next periodic Probe call is due, and then for its result.
+    async fn probe_when_due(self: &Arc<Self>, target: &ProbeTarget, interval: Duration) {
+        // A Probe of another caller postpones the next call, and can change the pause.
+        let mut readiness = self.readiness();
         loop {
-            let started_at = Instant::now();
-            let call_timeout = self.call_timeout(target);
-            // A driver that blocks its runtime also blocks the timeout in `call_probe`.
-            let result = timeout(call_timeout.saturating_mul(2), self.shared_result(target)).await;
-            let driver_returned_error = match result {
-                Ok(Ok(_)) => false,
-                Ok(Err(error)) => matches!(*error, CallError::Status(_)),
-                Err(_elapsed) => {
-                    self.publish_and_log(started_at, Err(&CallError::Timeout(call_timeout)));
-                    false
-                }
-            };
-            // A driver in this process needs no backoff, because its Probe only reads memory.
-            if driver_returned_error
-                && self.in_process_readiness.is_none()
-                && !lock(&self.history).is_new_driver()
-            {
-                backoff_factor = (backoff_factor * 2).min(MAX_BACKOFF_FACTOR);
-            } else {
-                backoff_factor = 1;
+            let delay = lock(&self.history).schedule.time_until_due(interval, Instant::now());
+            if delay.is_zero() {
+                break;
             }
-            let pause = || {
-                if self.in_process_readiness.is_none() && lock(&self.history).is_starting {
-                    interval.min(startup_delay)
-                } else {
-                    interval.saturating_mul(backoff_factor)
-                }
-            };
-            // A Probe of another caller postpones the next call, and can change the pause.
-            let mut readiness = self.readiness();
-            while let Some(delay) = self.time_until_due(pause()) {
-                let _ = timeout(delay, readiness.changed()).await;
-            }
-            startup_delay = (startup_delay * 2).min(Backoff::WHILE_STARTING);
+            let _ = timeout(delay, readiness.changed()).await;
+        }
+        let started_at = Instant::now();
+        let call_timeout = self.call_timeout(target);
+        // A driver that blocks its runtime also blocks the timeout in `call_probe`.
+        if timeout(call_timeout.saturating_mul(2), self.shared_result(target)).await.is_err() {
+            self.publish_and_log(started_at, Err(&CallError::Timeout(call_timeout)));
+        }
+        lock(&self.history).schedule.on_periodic_call(Instant::now());
+    }
+
+    /// Calls Probe over `channel`, and logs an error that the driver returns. The result is not
+    /// published, and does not change when the next call is due.
+    pub(crate) async fn probe_over(&self, channel: Channel) -> ProbeOutcome {
+        let call_timeout = self.call_timeout(self.target.wait().await);
+        let client = Client::with_channel(channel, call_timeout).count_in(&self.metrics);
+        let result = client.probe().await.map(|ready| ready.unwrap_or(true));
+        if let Err(error) = &result {
+            self.log_driver_error(error);
+        }
+        ProbeOutcome::of(result.as_ref().copied())
+    }
+
+    /// Returns the longest pause between the Probe calls of another task that has been waiting for
+    /// a starting driver for this long. As in the [`ProbeSchedule`], quick calls end after a minute.
+    pub(crate) fn max_pause_while_starting(&self, waited: Duration) -> Duration {
+        if waited < QUICK_PROBE_PERIOD || self.in_process_readiness.is_some() {
+            Backoff::WHILE_STARTING
+        } else {
+            lock(&self.interval).unwrap_or(DEFAULT_INTERVAL)
         }
     }
 
     /// Starts a Probe call in the background if there is no result yet, or if the latest result is
     /// older than [`MAX_PROBE_AGE`]. This keeps the metrics current when nothing else calls Probe.
     pub(crate) fn refresh(self: &Arc<Self>) {
-        if self.time_until_due(MAX_PROBE_AGE).is_none() {
+        let probed_at = lock(&self.history).schedule.probed_at();
+        if probed_at.is_none_or(|probed_at| probed_at.elapsed() >= MAX_PROBE_AGE) {
             self.probe_if_in_use();
         }
     }
@@ -315,35 +303,45 @@ impl Prober {
         }
     }
 
-    /// Publishes the result of a Probe call, unless a call that started later has already finished.
-    pub(crate) fn publish(&self, started_at: Instant, result: Result<bool, &CallError>) {
+    /// Publishes the result of a Probe call. Returns false, and publishes nothing new, if a call
+    /// that started later has already finished.
+    pub(crate) fn publish(&self, started_at: Instant, result: Result<bool, &CallError>) -> bool {
         let readiness = self.to_readiness(result);
         let mut history = lock(&self.history);
-        if history.probed_at.is_none_or(|probed_at| probed_at <= started_at) {
-            history.probed_at = Some(started_at);
+        let is_newest = history.schedule.on_result(started_at, ProbeOutcome::of(result));
+        if is_newest {
             history.readiness = Some(readiness);
-            history.has_been_ready |= is_ready(result);
-            history.is_starting = !history.has_been_ready
-                && matches!(
-                    result,
-                    Ok(false) | Err(CallError::Connect(ConnectError::Refused { .. }))
-                );
         }
         self.publish_combined(&history);
+        is_newest
     }
 
-    /// Publishes the result of a Probe call and logs a change of the driver's health, unless a call
-    /// that started later has already finished.
+    /// Logs the error of a Probe call if the driver has returned that error, and the log does not
+    /// have it yet.
+    pub(crate) fn log_driver_error(&self, error: &CallError) {
+        if matches!(error, CallError::Status(_)) {
+            self.log(Err(error));
+        }
+    }
+
+    /// Publishes the result of a Probe call, and logs a change of the driver's health. If a call
+    /// that started later has already finished, only logs an error that the driver has returned.
     fn publish_and_log(&self, started_at: Instant, result: Result<bool, &CallError>) {
-        self.publish(started_at, result);
+        let is_newest = self.publish(started_at, result);
         // A driver in this process logs by itself that it is not ready, with the reason.
         let is_logged_by_driver =
             matches!(result, Ok(false)) && self.in_process_readiness.is_some();
-        let mut history = lock(&self.history);
-        if history.probed_at == Some(started_at) && !is_logged_by_driver && !history.is_new_driver()
-        {
-            history.log_health_change(result);
+        if is_newest && !is_logged_by_driver {
+            self.log(result);
+        } else if let Err(error) = result {
+            self.log_driver_error(error);
         }
+    }
+
+    fn log(&self, result: Result<bool, &CallError>) {
+        let mut history = lock(&self.history);
+        let is_new_driver = history.schedule.is_new_driver(Instant::now());
+        history.log.record(result, is_new_driver);
     }
 
     /// Publishes the driver's readiness again whenever the result of a background check changes,
@@ -381,13 +379,6 @@ impl Prober {
     /// from `allow_slow_probes` if that is longer.
     fn call_timeout(&self, target: &ProbeTarget) -> Duration {
         target.timeout.max(*lock(&self.slow_probe_timeout))
-    }
-
-    /// Returns the time until the latest Probe result is `interval` old, or `None` if a new call is
-    /// due now.
-    fn time_until_due(&self, interval: Duration) -> Option<Duration> {
-        let age = lock(&self.history).probed_at?.elapsed();
-        interval.checked_sub(age).filter(|remaining| !remaining.is_zero())
     }
 
     /// Returns a receiver for the result of the Probe call that is in flight. Starts a new call on
@@ -470,14 +461,9 @@ impl Prober {
     }
 }
 
-/// Returns whether a Probe result means that the driver is ready. A driver that does not implement
-/// Probe counts as ready, because waiting would not help.
+/// Returns whether a Probe result means that the driver is [ready](ProbeOutcome::Ready).
 pub(crate) fn is_ready(result: Result<bool, &CallError>) -> bool {
-    match result {
-        Ok(is_ready) => is_ready,
-        Err(CallError::Status(status)) => status.code() == tonic::Code::Unimplemented,
-        Err(_) => false,
-    }
+    ProbeOutcome::of(result) == ProbeOutcome::Ready
 }
 
 /// Returns whether a Probe result means that the driver should keep running without a restart.
@@ -492,46 +478,11 @@ pub(crate) fn is_alive(result: Result<bool, &CallError>) -> bool {
     }
 }
 
-impl ProbeHistory {
-    /// Returns whether the driver has only just created its socket, and has not been ready yet.
-    fn is_new_driver(&self) -> bool {
-        !self.has_been_ready
-            && self.socket_created_at.is_some_and(|time| time.elapsed() < STARTUP_GRACE_PERIOD)
-    }
-
-    /// Logs the driver's health if the result of the latest Probe differs from the previous result.
-    fn log_health_change(&mut self, result: Result<bool, &CallError>) {
-        let had_started_before = self.has_driver_started;
-        let is_nobody_listening = matches!(
-            result,
-            Err(CallError::Connect(ConnectError::NotFound { .. } | ConnectError::Refused { .. }))
-        );
-        if !is_nobody_listening {
-            self.has_driver_started = true;
-        }
-        let error = match result {
-            Ok(true) => None,
-            Ok(false) => Some(NOT_READY_MESSAGE.to_owned()),
-            Err(error) => Some(error.to_string()),
-        };
-        if error == self.logged_error {
-            return;
-        }
-        match &error {
-            Some(error) if self.has_driver_started => tracing::warn!(%error, "driver is unhealthy"),
-            Some(error) => tracing::info!(%error, "driver has not started yet"),
-            None if had_started_before => tracing::info!("driver is healthy again"),
-            None => tracing::info!("driver has started"),
-        }
-        self.logged_error = error;
-    }
-}
-
 /// Returns the reason for a failed Probe call as one line. The reason is the driver's own message
 /// without the prefix `NOT_READY:`, or the whole error if the driver has sent no message.
 fn failure_reason(error: &CallError) -> String {
     if let CallError::Status(status) = error {
-        let message = status.message().trim_start_matches("NOT_READY:").trim();
+        let message = status.message().trim_start_matches(NOT_READY_PREFIX).trim();
         if !message.is_empty() {
             return one_line(message);
         }

@@ -11,6 +11,10 @@ use tonic::{Request, Response, Status};
 use super::readiness::Assessment;
 use crate::{Readiness, ReadinessHandle};
 
+/// The start of the message with which FAILED_PRECONDITION from Probe means that the driver is not
+/// ready.
+pub(crate) const NOT_READY_PREFIX: &str = "NOT_READY:";
+
 /// The gRPC metadata key that a failed Probe sets if restarting the driver may help. The health
 /// server of this crate then fails `/livez`. Other clients ignore the key.
 pub(crate) const RESTART_HELPS_KEY: &str = "csi-identity-restart-helps";
@@ -51,7 +55,7 @@ impl Identity for IdentityService {
         if readiness.is_broken()
             && let Some(reason) = readiness.reason()
         {
-            let mut status = Status::failed_precondition(format!("NOT_READY: {reason}"));
+            let mut status = Status::failed_precondition(format!("{NOT_READY_PREFIX} {reason}"));
             if restart_helps {
                 status.metadata_mut().insert(RESTART_HELPS_KEY, MetadataValue::from_static("true"));
             }

@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 
 use super::{DriverDetails, DriverError};
+use crate::agent::probe_schedule::ProbeOutcome;
 use crate::agent::prober::Prober;
 use crate::backoff::{FileId, file_id};
 use crate::storage::node_info::topology_warnings;
@@ -65,7 +66,7 @@ struct CheckProgress {
     /// become ready is counted from this time.
     first_response: Option<Instant>,
     /// Whether the latest attempt to validate the driver has failed because Probe returned
-    /// `ready: false`.
+    /// `ready: false` or NOT_READY.
     is_starting: bool,
     /// Whether the registration with the kubelet has already been started while the driver is still
     /// being validated, for example because a call to the driver was slow.
@@ -161,6 +162,7 @@ impl DriverCheck {
         let mut watch = PathWatch::new(path);
         let mut retry_delay = MIN_RETRY_DELAY;
         let mut logged_report = None;
+        let mut socket_found_at = Instant::now();
         let mut progress =
             CheckProgress { results, first_response: None, is_starting: false, is_offered: false };
         loop {
@@ -193,7 +195,12 @@ impl DriverCheck {
                         retry_delay = MIN_RETRY_DELAY;
                     }
                     Err(error) => {
-                        retry_delay = limit_retry_delay(retry_delay, &error, progress.is_starting);
+                        retry_delay = if progress.is_starting {
+                            let waited = socket_found_at.elapsed();
+                            retry_delay.min(self.prober.max_pause_while_starting(waited))
+                        } else {
+                            limit_retry_delay(retry_delay, &error)
+                        };
                         self.sleep_before_retry(retry_delay, &progress).await;
                         retry_delay *= 2;
                     }
@@ -206,7 +213,10 @@ impl DriverCheck {
                     ControlFlow::Break(Ok(())) => return pending().await,
                     ControlFlow::Break(Err(error)) => return error,
                 },
-                () = wait_until_replaced(&mut watch, path, socket_id) => retry_delay = MIN_RETRY_DELAY,
+                () = wait_until_replaced(&mut watch, path, socket_id) => {
+                    retry_delay = MIN_RETRY_DELAY;
+                    socket_found_at = Instant::now();
+                }
             }
         }
     }
@@ -329,6 +339,7 @@ impl DriverCheck {
         // CSI defines a missing `ready` field as ready.
         let result = result.map(|ready| ready.unwrap_or(true));
         self.prober.publish(started_at, result.as_ref().copied());
+        let outcome = ProbeOutcome::of(result.as_ref().copied());
         let probe_error = match result {
             Ok(true) => return Ok(()),
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
@@ -340,15 +351,21 @@ impl DriverCheck {
             Err(error) => Some(error),
         };
         if self.remaining_readiness_wait(progress).is_zero() {
+            // Without a wait, no status of the registration has shown the error.
+            if self.readiness_wait.is_zero()
+                && let Some(error) = &probe_error
+            {
+                self.prober.log_driver_error(error);
+            }
             warnings.push(
                 "the driver is not ready; registering it anyway, so that pods can terminate".into(),
             );
             return Ok(());
         }
+        progress.is_starting = outcome == ProbeOutcome::NotReady;
         if let Some(error) = probe_error {
             return Err(to_driver_error("Probe", &error));
         }
-        progress.is_starting = true;
         Err(DriverError::NotReady("driver is not ready yet".into()))
     }
 
@@ -413,13 +430,11 @@ pub(crate) fn registration_socket_name(driver_name: &impl fmt::Display) -> Strin
 }
 
 /// Limits the delay before the next call to a driver that could not be registered. The limits
-/// depend on whether the driver is down, is still starting, or has returned an error.
-fn limit_retry_delay(delay: Duration, error: &DriverError, is_starting: bool) -> Duration {
+/// depend on whether the driver is down or has returned an error.
+fn limit_retry_delay(delay: Duration, error: &DriverError) -> Duration {
     if matches!(error, DriverError::Down(_)) {
         // A long delay does no harm, because a new socket starts the next attempt immediately.
         delay.min(Duration::from_secs(10))
-    } else if is_starting {
-        delay.min(Backoff::WHILE_STARTING)
     } else {
         delay.clamp(Duration::from_millis(200), Backoff::AFTER_ERROR)
     }
