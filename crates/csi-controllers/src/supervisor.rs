@@ -201,7 +201,7 @@ impl ControllerSupervisor {
         loop {
             handover_wanted.notified().await;
             in_flight.drain().await;
-            if self.driver_watch.check_ready().is_err() {
+            if self.driver_watch.not_ready_reason().is_some() {
                 return;
             }
         }
@@ -296,9 +296,10 @@ impl ControllerSupervisor {
             &driver.name,
             &instance,
         );
+        let driver_client = self.driver_client.with_gate(&self.config);
         ControllerContext {
             client,
-            driver_client: self.driver_client.with_timeout(self.config.call_timeout(controller)),
+            driver_client: driver_client.with_timeout(self.config.call_timeout(controller)),
             worker_count: self.config.worker_count(controller),
             driver: Arc::clone(driver),
             driver_watch: self.driver_watch.clone(),

@@ -25,6 +25,11 @@ pub(crate) fn count(text: &str) -> usize {
     LOG.with_borrow(|log| log.matches(text).count())
 }
 
+/// Returns the number of lines in this thread's log for which `is_match` returns true.
+pub(crate) fn count_lines(is_match: impl Fn(&str) -> bool) -> usize {
+    LOG.with_borrow(|log| log.lines().filter(|line| is_match(line)).count())
+}
+
 struct LogWriter;
 
 impl Write for LogWriter {

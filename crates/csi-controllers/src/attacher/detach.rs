@@ -79,6 +79,7 @@ impl AttachmentReconciler {
             ..ControllerUnpublishVolumeRequest::default()
         };
         self.report_earlier_machines(attachment, disk, node_id);
+        let driver_client = driver_client.without_gate();
         let result = driver_client
             .call(driver_client.controller().controller_unpublish_volume(request))
             .await;

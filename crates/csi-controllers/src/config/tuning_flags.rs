@@ -124,7 +124,7 @@ settings! {
         /// Pause all work except detaching while Probe reports that the driver is not ready
         #[arg(long)]
         gate_on_readiness: bool,
-        /// Call Probe at least this often for --gate-on-readiness, --publish-identity and --startup-taint
+        /// Call Probe at this interval for --gate-on-readiness, --publish-identity and --startup-taint: more often while the driver starts, and up to six intervals apart while Probe returns errors other than NOT_READY
         #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_nonzero_duration)]
         probe_interval: Duration,
     }

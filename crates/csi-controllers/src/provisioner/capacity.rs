@@ -344,11 +344,14 @@ impl CapacityPublisher {
         segment: &Topology,
     ) -> Result<Option<GetCapacityResponse>, ReconcileError> {
         let ControllerContext { driver_client, driver, driver_watch, events, .. } = &self.context;
-        if driver_watch.check_ready().is_err() {
+        if driver_watch.not_ready_reason().is_some() {
             // A node whose driver is not ready publishes no capacity, so the scheduler avoids it.
             let no_capacity =
                 GetCapacityResponse { maximum_volume_size: Some(0), ..Default::default() };
             return Ok(driver.local_node().is_some().then_some(no_capacity));
+        }
+        if driver_watch.check_ready().is_err() {
+            return Ok(None);
         }
         // As in external-provisioner, the driver also gets the parameters that start with
         // `csi.storage.k8s.io/`.

@@ -178,6 +178,8 @@ impl NoCapacityReporter {
         if has_immediate_binding(&class) {
             return Ok(None);
         }
+        // A driver that is not ready can still explain why it has no capacity.
+        let driver_client = driver_client.without_gate();
         let capacity = driver_client.get_class_capacity(&class, driver.local_topology()).await;
         let Some(reason) = capacity.ok().and_then(|capacity| capacity.no_capacity_reason) else {
             return Ok(None);

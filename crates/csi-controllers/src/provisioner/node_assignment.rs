@@ -206,6 +206,7 @@ impl NodeAssignmentReconciler {
                 return Ok(());
             }
             Ok(false) => return Ok(()),
+            Err(waiting @ ReconcileError::Pending(_)) => return Err(waiting),
             Err(reason) => reason,
         };
         // After all nodes have had their time slot, one node tells the user.

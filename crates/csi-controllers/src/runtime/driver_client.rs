@@ -3,6 +3,10 @@
 //! Every call has a timeout, and its result is recorded in [`call_tracking`]. While a call has no
 //! response, [`DriverClient::keep_connected`] checks whether the connection is dead, and replaces a
 //! dead connection.
+//!
+//! A Probe result belongs to the process that gave it, and a connection leads to one process. So
+//! with `--gate-on-readiness`, gated calls use only a connection over which Probe has returned
+//! ready, and never reconnect. However a restart is timed, they reach the old process or fail.
 
 use std::any::type_name;
 use std::collections::HashMap;
@@ -15,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::NO_CAPACITY;
-use csi_identity::{Backoff, Counted, Metrics};
+use csi_identity::{Backoff, Counted, Metrics, Monitor, ProbeOutcome};
 use csi_proto::csi::v1::controller_client::ControllerClient;
 use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
 use csi_proto::csi::v1::group_controller_client::GroupControllerClient;
@@ -70,6 +74,10 @@ pub(crate) struct DriverClient {
     /// The current connection to the driver, which [`Self::keep_connected`] replaces when it is
     /// dead.
     channel: watch::Sender<Channel>,
+    /// The latest connection over which Probe has returned ready, or `None` before the first one.
+    ready_channel: Arc<Mutex<Option<Channel>>>,
+    /// Whether `--gate-on-readiness` is on, or `None` if this client's calls are exempt.
+    gate_on_readiness: Option<watch::Receiver<bool>>,
     /// Notified periodically while a driver call has no response. [`Self::keep_connected`] then
     /// tests whether the connection is dead.
     slow_call: Arc<Notify>,
@@ -126,6 +134,8 @@ impl DriverClient {
         let channel = watch::Sender::new(Channel::new(endpoint, &ConnectOptions::default()));
         Self {
             channel,
+            ready_channel: Arc::default(),
+            gate_on_readiness: None,
             slow_call: Arc::default(),
             socket_id: Arc::default(),
             name: Arc::default(),
@@ -138,6 +148,16 @@ impl DriverClient {
     /// Returns a client that shares this connection, but has another call timeout.
     pub(crate) fn with_timeout(&self, call_timeout: Duration) -> Self {
         Self { call_timeout, ..self.clone() }
+    }
+
+    /// Returns a client whose calls are subject to `--gate-on-readiness`.
+    pub(crate) fn with_gate(&self, config: &ResolvedConfig) -> Self {
+        Self { gate_on_readiness: Some(config.gate_on_readiness.subscribe()), ..self.clone() }
+    }
+
+    /// Returns a client whose calls also reach a driver process that has not reported ready.
+    pub(crate) fn without_gate(&self) -> Self {
+        Self { gate_on_readiness: None, ..self.clone() }
     }
 
     /// Returns the name that the driver last reported, or `None` before its first response.
@@ -163,8 +183,12 @@ impl DriverClient {
     }
 
     fn intercepted_channel(&self) -> DriverChannel {
+        let is_gated = self.gate_on_readiness.as_ref().is_some_and(|is_on| *is_on.borrow());
+        let ready_channel = if is_gated { self.ready_channel.lock().clone() } else { None };
+        // Without a ready connection, only work that began before the gate was turned on gets here.
+        let channel = ready_channel.unwrap_or_else(|| self.channel());
         InterceptedService::new(
-            self.metrics.count(self.channel()).count_as_timeout_after(self.call_timeout),
+            self.metrics.count(channel).count_as_timeout_after(self.call_timeout),
             TimeoutInterceptor(self.call_timeout),
         )
     }
@@ -182,12 +206,26 @@ impl DriverClient {
 
     /// Waits until the current connection to the driver is closed or replaced.
     pub(crate) async fn wait_until_disconnected(&self) {
-        let mut replaced = self.channel.subscribe();
-        let channel = self.channel();
-        tokio::select! {
-            () = channel.closed() => {}
-            _ = replaced.changed() => {}
+        wait_until_lost(self.channel(), self.channel.subscribe()).await;
+    }
+
+    /// Calls Probe over the current connection. If the driver is ready, gated calls use that
+    /// connection from now on, and the returned future waits until it is closed or replaced.
+    pub(crate) async fn confirm_readiness(
+        &self,
+        monitor: &Monitor,
+    ) -> Result<impl Future<Output = ()> + use<>, ProbeOutcome> {
+        let replacements = self.channel.subscribe();
+        let channel = self.channel().pinned().await;
+        let outcome = monitor.probe_over(channel.clone()).await;
+        if outcome != ProbeOutcome::Ready {
+            // The next attempt needs a new connection if a ready process has taken over the socket.
+            let endpoint = channel.endpoint().clone();
+            self.channel.send_replace(Channel::new(endpoint, &ConnectOptions::default()));
+            return Err(outcome);
         }
+        *self.ready_channel.lock() = Some(channel.clone());
+        Ok(wait_until_lost(channel, replacements))
     }
 
     /// Runs forever, and replaces the connection to the driver whenever it is dead. A connection is
@@ -330,8 +368,8 @@ impl DriverClient {
     /// the node's name and topology.
     ///
     /// Without `--gate-on-readiness`, this function also calls Probe, and fails if the driver is
-    /// not ready. With that flag, the controllers check the readiness before each operation
-    /// instead.
+    /// not ready. With that flag, detaching must not wait for the driver's readiness, so
+    /// [`Self::confirm_readiness`] calls Probe instead.
     pub(crate) async fn describe_driver(
         &self,
         config: &ResolvedConfig,
@@ -438,6 +476,14 @@ impl DriverClient {
             // delete the volume.
             None => Err(format!("volumes on a node need a topology; {hint}").into()),
         }
+    }
+}
+
+/// Waits until the connection of `channel` is closed, or until `replacements` has another channel.
+async fn wait_until_lost(channel: Channel, mut replacements: watch::Receiver<Channel>) {
+    tokio::select! {
+        () = channel.closed() => {}
+        _ = replacements.changed() => {}
     }
 }
 

@@ -13,8 +13,16 @@
 //! exit and then wait for a ready driver. Each time that the driver becomes present, the task
 //! signals a *recovery*, which ends the backoffs in all work queues.
 //!
-//! Readiness is tracked separately. With `--gate-on-readiness`, a present driver that is not ready
-//! gets no new work; see [`DriverWatch::check_ready`].
+//! Readiness is tracked separately. With `--gate-on-readiness`, a present driver gets new work only
+//! while both of these conditions hold; see [`DriverWatch::check_ready`].
+//!
+//! - The [`Monitor`] does not report an unready driver. Only this condition causes warnings and the
+//!   handover of a Lease.
+//! - The readiness is *confirmed*: Probe has returned ready over the controllers' own connection,
+//!   which is still open. The monitor's result may be from a process that has ended.
+//!
+//! The controllers confirm the readiness only while the monitor reports a ready driver, so a driver
+//! that is starting or failing is probed at the monitor's rate. A confirmation signals a recovery.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -22,7 +30,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csi_identity::{Backoff, Monitor, Readiness};
+use csi_identity::{Backoff, Monitor, ProbeOutcome, Readiness};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -37,6 +45,8 @@ const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The explanation that users see for paused controllers while the driver has not yet responded to
 /// any call.
 const NO_RESPONSE_MESSAGE: &str = "no response yet to Probe or to another first call";
+/// The explanation that users see for paused controllers while the readiness is not confirmed.
+const UNCONFIRMED_MESSAGE: &str = "waiting for the driver: this process has not reported ready yet";
 /// The delay after the connection to the driver is lost, before the driver's name and capabilities
 /// are queried again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -54,6 +64,8 @@ pub(crate) struct DriverWatch {
     gate_on_readiness: watch::Receiver<bool>,
     /// The result of the latest Probe, or `None` before the first Probe.
     readiness: watch::Receiver<Option<Readiness>>,
+    /// Whether Probe has returned ready over a connection of the controllers that is still open.
+    is_confirmed: watch::Receiver<bool>,
     /// The parts of the storage backend that the latest Probe has reported as broken.
     faults: watch::Receiver<Option<String>>,
 }
@@ -69,6 +81,7 @@ impl DriverWatch {
         let (driver_sender, driver) = watch::channel(None);
         let (recovery_sender, recoveries) = watch::channel(());
         let (error_sender, describe_error) = watch::channel(Some(NO_RESPONSE_MESSAGE.to_owned()));
+        let (confirmation_sender, is_confirmed) = watch::channel(false);
         let gate_on_readiness = config.gate_on_readiness.subscribe();
         let readiness = monitor.readiness();
         let driver_watch = Self {
@@ -77,8 +90,16 @@ impl DriverWatch {
             describe_error,
             gate_on_readiness,
             readiness,
+            is_confirmed,
             faults: monitor.faults(),
         };
+        let confirm_readiness = driver_watch.clone().keep_confirming_readiness(
+            driver_client,
+            config,
+            monitor,
+            confirmation_sender,
+            recovery_sender.clone(),
+        );
         let mut task_watch = driver_watch.clone();
         let track_driver = async move {
             // With `--gate-on-readiness`, no controller may start before the result of the first
@@ -113,7 +134,11 @@ impl DriverWatch {
                 }
             }
         };
-        (driver_watch, async move { tokio::join!(driver_client.keep_connected(), track_driver).0 })
+        let tasks = async move {
+            // In this order, a lost connection makes the driver absent before it can be probed.
+            tokio::join!(biased; driver_client.keep_connected(), track_driver, confirm_readiness).0
+        };
+        (driver_watch, tasks)
     }
 
     /// Waits until the driver is reachable and `accept` returns true for it, and returns the
@@ -144,11 +169,12 @@ impl DriverWatch {
     }
 
     /// Waits for a change in the driver's health: Probe reports other broken parts of the storage
-    /// backend, or the driver's readiness changes while `--gate-on-readiness` is on. Also returns
-    /// when that setting is turned on or off.
+    /// backend, or the driver's readiness changes or is confirmed while `--gate-on-readiness` is on.
+    /// Also returns when that setting is turned on or off.
     pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
             () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
+            () = wait_for_change(&mut self.is_confirmed) => {}
             () = wait_for_change(&mut self.faults) => {}
         }
     }
@@ -171,25 +197,37 @@ impl DriverWatch {
     }
 
     /// Fails if the controllers have to pause their driver calls, because `--gate-on-readiness` is
-    /// set and the driver is not ready.
+    /// set and the driver is not ready. While only the confirmation is missing, the error is
+    /// [`ReconcileError::Pending`], which causes no warning.
     pub(crate) fn check_ready(&self) -> Result<(), ReconcileError> {
-        match self.readiness.borrow().as_ref().and_then(Readiness::reason) {
-            Some(reason) if *self.gate_on_readiness.borrow() => {
-                Err(format!("the driver is not ready: {reason}").into())
-            }
-            _ => Ok(()),
+        if let Some(reason) = self.not_ready_reason() {
+            return Err(reason.into());
         }
+        if *self.gate_on_readiness.borrow() && !*self.is_confirmed.borrow() {
+            return Err(ReconcileError::Pending(UNCONFIRMED_MESSAGE));
+        }
+        Ok(())
+    }
+
+    /// Returns why the driver is not ready, if `--gate-on-readiness` is set and the latest Probe or
+    /// a check has failed.
+    pub(crate) fn not_ready_reason(&self) -> Option<String> {
+        if !*self.gate_on_readiness.borrow() {
+            return None;
+        }
+        let readiness = self.readiness.borrow();
+        Some(format!("the driver is not ready: {}", readiness.as_ref()?.reason()?))
     }
 
     /// Returns the reason why the controllers are paused, or `None` if they can work. They pause
     /// while the driver is not ready or has not started.
     pub(crate) fn pause_reason(&self) -> Option<String> {
-        let not_ready_reason = self.check_ready().err().map(|error| error.to_string());
-        let describe_error = self.describe_error.borrow();
-        if not_ready_reason.is_some() {
-            return not_ready_reason;
+        if self.not_ready_reason().is_none()
+            && let Some(error) = &*self.describe_error.borrow()
+        {
+            return Some(format!("waiting for the driver: {error}"));
         }
-        describe_error.as_ref().map(|error| format!("waiting for the driver: {error}"))
+        self.check_ready().err().map(|error| error.to_string())
     }
 
     /// Returns the name of the local node, if the driver is reachable and has local volumes.
@@ -207,8 +245,52 @@ impl DriverWatch {
                 .await;
             if !*self.gate_on_readiness.borrow() {
                 recovery_sender.send_replace(());
-            } else if self.check_ready().is_ok() {
+            } else if self.not_ready_reason().is_none() {
                 return;
+            }
+        }
+    }
+
+    /// Confirms the readiness of each new connection to the driver, and publishes in
+    /// `confirmation_sender` whether the current connection is confirmed.
+    async fn keep_confirming_readiness(
+        mut self,
+        driver_client: &DriverClient,
+        config: &ResolvedConfig,
+        monitor: &Monitor,
+        confirmation_sender: watch::Sender<bool>,
+        recovery_sender: watch::Sender<()>,
+    ) -> Infallible {
+        let mut backoff = driver_client.backoff();
+        loop {
+            self.wait_until_confirmable().await;
+            match driver_client.confirm_readiness(monitor).await {
+                Ok(connection_lost) => {
+                    confirmation_sender.send_replace(true);
+                    recovery_sender.send_replace(());
+                    connection_lost.await;
+                    confirmation_sender.send_replace(false);
+                    backoff = driver_client.backoff();
+                }
+                // The monitor usually finds the same error soon, and then sets the rate.
+                Err(ProbeOutcome::DriverError) => {
+                    _ = timeout(config.probe_interval, wait_for_change(&mut self.readiness)).await;
+                }
+                Err(_) => backoff.wait(Backoff::WHILE_STARTING).await,
+            }
+        }
+    }
+
+    /// Waits until the gate is on, the driver is present, and the monitor reports a ready driver.
+    async fn wait_until_confirmable(&mut self) {
+        loop {
+            let is_ready = *self.readiness.borrow_and_update() == Some(Readiness::Ready);
+            if is_ready && *self.gate_on_readiness.borrow() && self.is_present() {
+                return;
+            }
+            tokio::select! {
+                () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
+                () = wait_for_change(&mut self.describe_error) => {}
             }
         }
     }

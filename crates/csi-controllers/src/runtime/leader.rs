@@ -279,7 +279,8 @@ impl<'a> LeaseCandidate<'a> {
         lease.metadata.name = Some(self.name.clone());
         self.holder = Some(holder_of(&lease).to_owned());
         let now = Instant::now();
-        let action = self.election.decide(&mut lease, self.driver_watch.check_ready().is_ok(), now);
+        let is_ready = self.driver_watch.not_ready_reason().is_none();
+        let action = self.election.decide(&mut lease, is_ready, now);
         match action {
             LeaseAction::Wait => {}
             LeaseAction::RequestHandover => _ = self.write_lease(&lease).await?,

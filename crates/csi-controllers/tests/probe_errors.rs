@@ -1,0 +1,136 @@
+//! Tests how the errors of a new driver's Probe reach the log, and how often that Probe is called.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
+use csi_identity::proto::csi::v1::*;
+use csi_identity::{Endpoint, Listener};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use crate::fake_driver::DRIVER_NAME;
+use crate::{TestCluster, captured_log};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A driver with only the Identity service.
+#[derive(Clone, Default)]
+struct ProbedDriver(Arc<Mutex<ProbeState>>);
+
+#[derive(Default)]
+struct ProbeState {
+    /// The error that Probe returns, or `None` if the driver is ready.
+    error: Option<Status>,
+    call_count: usize,
+}
+
+#[tonic::async_trait]
+impl Identity for ProbedDriver {
+    async fn get_plugin_info(
+        &self,
+        _: Request<GetPluginInfoRequest>,
+    ) -> Result<Response<GetPluginInfoResponse>, Status> {
+        Ok(Response::new(GetPluginInfoResponse { name: DRIVER_NAME.into(), ..Default::default() }))
+    }
+
+    async fn get_plugin_capabilities(
+        &self,
+        _: Request<GetPluginCapabilitiesRequest>,
+    ) -> Result<Response<GetPluginCapabilitiesResponse>, Status> {
+        Ok(Response::new(GetPluginCapabilitiesResponse::default()))
+    }
+
+    async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
+        let mut state = self.0.lock().unwrap();
+        state.call_count += 1;
+        state.error.clone().map_or(Ok(Response::new(ProbeResponse::default())), Err)
+    }
+}
+
+/// Starts the controllers with the gate, and waits until they have found no driver.
+async fn start_without_driver() -> TestCluster {
+    let mut cluster = TestCluster::start().await;
+    cluster.manage_all_nodes();
+    cluster.options.cluster.as_mut().unwrap().leader_election = true;
+    cluster.set_flags("--gate-on-readiness");
+    let socket = cluster.directory.path().join("probed.sock");
+    cluster.plugin_options.endpoint = Endpoint::from_path(socket).unwrap();
+    cluster.run_controllers();
+    sleep(SECOND / 10).await;
+    captured_log::start();
+    cluster
+}
+
+/// Starts a driver whose Probe returns `error`.
+fn start_driver(cluster: &TestCluster, error: Option<Status>) -> (ProbedDriver, JoinHandle<()>) {
+    let driver = ProbedDriver(Arc::new(Mutex::new(ProbeState { error, call_count: 0 })));
+    let socket = &cluster.plugin_options.endpoint;
+    let listener = Listener::bind(socket, &Default::default()).unwrap();
+    // The link keeps the next socket from getting the same inode within one tick of the kernel.
+    let link = cluster.directory.path().join(fastrand::u64(..).to_string());
+    std::fs::hard_link(socket.path(), link).unwrap();
+    let routes = Routes::new(IdentityServer::new(driver.clone()));
+    let server = grpc_socket::serve(listener, routes, Default::default(), pending());
+    (driver, tokio::spawn(async { server.await.unwrap() }))
+}
+
+async fn kill(process: JoinHandle<()>) {
+    process.abort();
+    process.await.unwrap_err();
+}
+
+/// Returns how many lines of the log have this level and this error.
+fn logged(level: &str, error: &str) -> usize {
+    captured_log::count_lines(|line| {
+        line.contains(level) && line.contains("csi_identity::") && line.contains(error)
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_error_of_a_driver_that_keeps_dying_in_its_first_seconds_is_logged_once() {
+    let cluster = start_without_driver().await;
+    for _ in 0..4 {
+        let (_, process) = start_driver(&cluster, Some(Status::unauthenticated("wrong password")));
+        sleep(2 * SECOND).await;
+        kill(process).await;
+        assert_eq!(logged("WARN", "wrong password"), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn not_ready_in_the_first_seconds_is_logged_once_and_is_a_warning_only_if_it_lasts() {
+    let not_ready = |reason| Some(Status::failed_precondition(format!("NOT_READY: {reason}")));
+    let cluster = start_without_driver().await;
+    let (_, process) = start_driver(&cluster, not_ready("dying"));
+    sleep(SECOND).await;
+    kill(process).await;
+    let (driver, process) = start_driver(&cluster, not_ready("starting"));
+    sleep(SECOND).await;
+    driver.0.lock().unwrap().error = None;
+    sleep(5 * SECOND).await;
+    assert_eq!(captured_log::count("WARN"), 0);
+    kill(process).await;
+    start_driver(&cluster, not_ready("lasting"));
+    sleep(20 * SECOND).await;
+    let counts = ["dying", "starting", "lasting"]
+        .map(|reason| [logged("INFO", reason), logged("WARN", reason)]);
+    assert_eq!(counts, [[1, 0], [1, 0], [0, 1]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gate_adds_at_most_one_probe_to_the_backoff_of_a_driver_that_restarts_with_an_error() {
+    let cluster = start_without_driver().await;
+    let (_, process) = start_driver(&cluster, None);
+    sleep(2 * SECOND).await;
+    kill(process).await;
+    let (driver, _) = start_driver(&cluster, Some(Status::unauthenticated("wrong password")));
+    sleep(60 * SECOND).await;
+    // The periodic calls come after 0.1, 5, 15 and 35 s.
+    let call_count = driver.0.lock().unwrap().call_count;
+    assert!((4..=5).contains(&call_count), "{call_count}");
+    assert_eq!(logged("WARN", "wrong password"), 1);
+}
