@@ -68,9 +68,17 @@ class Driver:
             self._server = None
             server.stop(None)
 
+    def probe(self) -> bool:
+        """Returns the readiness for a Probe response. A subclass can raise a `DriverError` instead."""
+        return self.is_ready
+
     def _call(self, method: Any, message: bytes, context: Any) -> bytes:
         response = message_factory.GetMessageClass(method.output_type)
-        if (description := self._describe(method.name)) is not None:
+        try:
+            description = self._describe(method.name)
+        except DriverError as error:
+            return context.abort(grpc.StatusCode[error.code], error.message)
+        if description is not None:
             return response(**description).SerializeToString()
         request = message_factory.GetMessageClass(method.input_type).FromString(message)
         fields, now = json_format.MessageToDict(request, preserving_proto_field_name=True), time.monotonic()
@@ -89,7 +97,7 @@ class Driver:
     def _describe(self, method: str) -> Json | None:
         match method:
             case "Probe":
-                return {"ready": {"value": self.is_ready}}
+                return {"ready": {"value": self.probe()}}
             case "GetPluginInfo":
                 return {"name": self.name, "vendor_version": "1"}
             case "GetPluginCapabilities":
