@@ -6,12 +6,13 @@ import time
 
 import pytest
 
-from harness import cluster, leftovers, status
-from harness.cluster import NODE, api, kubectl, shell
+from harness import cluster, leftovers, pages, status
+from harness.cluster import NODE, WORK, api, kubectl, shell
 from harness.machines import MACHINES
 from harness.nodes import check, create, join, until, wait_on, write
 from harness.objects import CSINODES, PODS, get, wait_for_event
 from harness.pools import PARENT, Disk, add_pools, wait_for_room
+from harness.processes import Failure
 from harness.workloads import CLONE, RESTORE, execute, take_snapshot
 
 pytestmark = [pytest.mark.usefixtures("pools"), pytest.mark.timeout(900)]
@@ -91,6 +92,51 @@ def test_claims_get_the_right_disks_and_a_fault_stops_one_pool():
     for disk in (fast, slow, third):
         until("the images are deleted", lambda disk=disk: not disk.shell(f"find {disk.dir} -name '*.img'"))
     assert not list(PARENT.glob("*/*")), "the first node has written to a mount point"
+
+
+def test_the_script_from_the_drivers_image_replaces_a_disk_and_restores_an_image():
+    page, home = pages.ROOT / "docs/guides/loop-disks.md", WORK / "operator"
+    home.mkdir()
+    old = Disk("old").mount(NODE, "fast")
+    wait_for_room("fast", NODE)
+    create("data", NODE, "fast")
+    wait_on(NODE, "data")
+    monday, volume = write("data"), get("data")["spec"]["volumeName"]
+
+    def follow(heading, index):
+        block = pages.blocks(page, "bash", heading)[index].replace("kubectl", " ".join(cluster.KUBECTL))
+        block = block.replace("/var/lib/csi-driver-loop", str(old.dir)).replace("/mnt/", f"{home}/")
+        print(shell(f"cd {home}; {block.replace('pvc-1', volume)}"))
+
+    def stop_pod():
+        kubectl("scale statefulset data --replicas=0")
+        until("the volume is detached", lambda: not shell(f"losetup --associated {old.dir}/volumes/{volume}.img"))
+
+    def start_pod():
+        kubectl("scale statefulset data --replicas=1")
+        wait_on(NODE, "data")
+
+    follow("Get the script", 0)
+    shell(f"cd {home}; mkdir new backup; mount -o loop {Disk('new').image} new")
+    with pytest.raises(Failure, match="a pod uses"):
+        follow("Replace a disk", 0)
+    stop_pod()
+    shell(f"cp {old.dir}/volumes/{volume}.img {home}/backup")
+    follow("Replace a disk", 0)
+    kubectl("delete pod --namespace=kube-system --selector=app=loop --timeout=60s")
+    start_pod()
+    check("data", monday)
+    follow("Replace a disk", 1)
+    until("the old disk is free", lambda: not shell(f"losetup --associated {old.image}"))
+
+    write("data")
+    stop_pod()
+    follow("Restore an image", 0)
+    start_pod()
+    check("data", monday)
+    follow("Restore an image", 2)
+    leftovers.delete_workloads()
+    until("the volume is deleted", lambda: not old.shell(f"ls -A {old.dir}/volumes"))
 
 
 def test_the_kubelet_shows_the_health_of_volumes_and_disks():

@@ -148,8 +148,8 @@ class Faults:
             pool_mount.mount(Storage(self.layout.new_disk(), "", {}))
             pool_mount.has_blank_disk = True
 
-    def copy(self, pool_mount: PoolMount, directory: str) -> Storage:
-        """Copies the pools at a mount point to a new disk, with the commands in docs/guides/loop-disks.md."""
+    def copy(self, pool_mount: PoolMount, directory: str, *, swaps: bool = False) -> Storage:
+        """Copies the pools at a mount point to a new disk. With `swaps`, loop-disk does that, and mounts the copy."""
         # Add twice the size of all images to the new disk's size. One half is for the copied data, because snapshots
         # and clones no longer share blocks after the copy. The other half is for the space that the driver reserves for
         # thick volumes.
@@ -157,7 +157,10 @@ class Faults:
         disk = self.host.add_disk(fs=self.layout.fs, size=DISK_SIZE + extra)
         copy, free = Storage(disk, directory, dict(pool_mount.storage.changes), is_copy=True), disk.free()
         copy.path().mkdir(exist_ok=True)
-        manual.run_section("Replace a disk", ignores_pods=True, POOL=ROOT / pool_mount.at, NEW=copy.path())
+        if swaps:
+            manual.replace_disk(ROOT / pool_mount.at, disk, directory)
+        else:
+            manual.copy_by_hand(ROOT / pool_mount.at, copy.path())
         for name in (BALLAST, FOREIGN_FILE):
             (copy.path() / name).unlink(missing_ok=True)
         linux.sync(disk.path)

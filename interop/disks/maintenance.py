@@ -1,7 +1,7 @@
 """Simulates an administrator who replaces disks and moves or restores files while pods are running.
 
-The administrator follows docs/guides/loop-disks.md, but sometimes skips steps. If the driver then refuses a call, the
-administrator does only what the error message advises.
+The administrator follows docs/guides/loop-disks.md, or works by hand and skips steps. If the driver then refuses a
+call, the administrator does only what the error message advises.
 """
 
 import json
@@ -33,7 +33,8 @@ class Operator:
         self.faults, self.checks, self.workload, self.random = faults, faults.checks, faults.workload, random
         self.layout, self.host, self.history = faults.layout, faults.host, faults.history
         self.cloned_vm: tuple[Disk, Volume] | None = None
-        actions = [self.replace_disk, self.restore_image, self.move_image, self.reset_kubelet]
+        actions = [self.replace_disk, self.replace_disk_by_script, self.restore_image, self.move_image]
+        actions.append(self.reset_kubelet)
         self.actions: list[Callable[[], None]] = [
             action for action in actions for _ in range(random.choice([0, 1, 1, 3]))
         ]
@@ -53,7 +54,7 @@ class Operator:
         pool = self.random.choice(list(host.pools))
         host.stop()
         linux.run("cp", "-a", KUBELET, BACKUPS)
-        manual.run_section("Replace a disk", POOL=ROOT / host.pools[pool], NEW=disk.path)
+        manual.copy_by_hand(ROOT / host.pools[pool], disk.path)
         (disk.path / BALLAST).unlink(missing_ok=True)
         disk.mount(ROOT / host.pools[pool])
         host.start()
@@ -114,28 +115,33 @@ class Operator:
                 if self._maybe():
                     self._stop_pods(images)
             self._log(f"{copy.disk.name} is mounted at {pool_mount.at}")
-            if storage.disk is not self.host.root_disk:
-                self.layout.overcommitted.discard(storage.disk)
-            elif self.layout.has_fstab:
-                self.host.add_to_fstab(pool_mount.at, self.layout.fs)
             shared_files = self._files_shared_with_other_pools(storage)
-            self.workload.moved_families.update(image.family for image in images)
-            storage.disk, storage.directory, storage.is_copy = copy.disk, copy.directory, True
+            self._expect_on_new_disk(pool_mount, copy)
             pool_mount.mount(storage)
             if not is_drained:
                 self._follow_advice(copied)
-        self.checks.check_recovery()
-        # Check that each pool can create a volume on the new disk. These volumes also make the old disk outdated. The
-        # driver must therefore refuse the old disk if the test mounts it again.
-        for pool in pool_mount.pools:
-            probe = self.workload.create(self.host.volume(pool, size=MIB, fs=None))
-            self.checks.finish_tasks()
-            if not probe.exists:
-                raise Violation("recovery", f"pool {pool} refuses a volume on its new disk")
+        self._check_new_disk(pool_mount)
         for file in shared_files:
             self._log(f"the old file {file.name} is deleted")
             file.unlink()
             linux.sync(file.parent)
+
+    def replace_disk_by_script(self) -> None:
+        """Follows all steps of "Replace a disk"."""
+        self.faults.end_all()
+        pool_mount = self.random.choice(self.layout.pool_mounts)
+        images = self.faults.images_on(pool_mount.storage)
+        self.checks.end_pods(images)
+        # The script's record needs a few blocks.
+        self.layout.make_space(self.host.root_disk, MIB)
+        self._log(f"loop-disk replaces {pool_mount.at}")
+        with self._maintaining(images):
+            copy = self.faults.copy(pool_mount, self.random.choice(["", "k8s"]), swaps=True)
+            self._expect_on_new_disk(pool_mount, copy)
+            pool_mount.mounted = pool_mount.storage
+            self.host.restart()
+        self.checks.start_pods(self._check_new_disk(pool_mount))
+        manual.loop_disk("finish", ROOT / pool_mount.at)
 
     def restore_image(self) -> None:
         """Deletes a volume's or snapshot's image file and restores it from a backup, while the workload continues."""
@@ -164,8 +170,8 @@ class Operator:
             if not file.with_suffix(".json").exists():
                 file.with_suffix(".json").write_text(json.dumps(metadata))
             if self._maybe(0.3):
-                manual.run_section("Restore an image", BACKUP=backup, IMAGE=file)
-                manual.run_section("Restore an image", 2, IMAGE=file)
+                manual.loop_disk("restore", file, backup)
+                manual.loop_disk("finish", file)
             else:
                 for _ in self._copy_slowly(backup, file):
                     self._let_users_work()
@@ -225,6 +231,29 @@ class Operator:
             pool_mount.mount(None if self.layout.has_fstab and self._maybe(0.7) else pool_mount.storage)
         self._let_users_work()
         self.faults.end_all()
+
+    def _expect_on_new_disk(self, pool_mount: PoolMount, copy: Storage) -> None:
+        storage = pool_mount.storage
+        if storage.disk is not self.host.root_disk:
+            self.layout.overcommitted.discard(storage.disk)
+        elif self.layout.has_fstab:
+            self.host.add_to_fstab(pool_mount.at, self.layout.fs)
+        self.workload.moved_families.update(image.family for image in self.faults.images_on(storage))
+        storage.disk, storage.directory, storage.is_copy = copy.disk, copy.directory, True
+
+    def _check_new_disk(self, pool_mount: PoolMount) -> list[Image]:
+        """Checks that each pool can create a volume on the new disk, and returns these volumes.
+
+        They make the old disk outdated. The driver must therefore refuse the old disk if the test mounts it again.
+        """
+        self.checks.check_recovery()
+        probes = []
+        for pool in pool_mount.pools:
+            probes.append(self.workload.create(self.host.volume(pool, size=MIB, fs=None)))
+            self.checks.finish_tasks()
+            if not probes[-1].exists:
+                raise Violation("recovery", f"pool {pool} refuses a volume on its new disk")
+        return probes
 
     def _files_shared_with_other_pools(self, storage: Storage) -> list[Path]:
         """Returns the image files in `storage` that may share blocks with an image elsewhere on the same disk."""

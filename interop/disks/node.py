@@ -42,6 +42,12 @@ class Node(Host):
         linux.sync(file)
         return volume
 
+    def filled_volume(self, text: str) -> Volume:
+        """Creates a volume with 40 MiB of data, and writes `text` to it."""
+        volume = self.create(size=64 * MIB)
+        overwrite(self.client.mount(volume).with_name("large"), 40 * MIB)
+        return self.write(volume, text)
+
     def refusal(self, volume: Volume) -> str:
         """Tries to mount the volume, and returns the driver's error message, or an empty string on success."""
         try:

@@ -48,7 +48,7 @@ def test_a_waiting_pod_leaves_an_image_alone_until_it_is_restored(node):
     assert "is incomplete" in node.refusal(volume)
     assert image.read_bytes() == backup[: 9 * MIB + 1]
     (ROOT / image.name).write_bytes(backup)
-    manual.run_section("Restore an image", BACKUP=ROOT / image.name, IMAGE=image)
+    manual.loop_disk("restore", image, ROOT / image.name)
     assert node.read(volume) == "precious"
 
 
@@ -81,7 +81,7 @@ def test_a_half_removed_source_does_not_replace_its_copy(node, has_snapshot):
     if has_snapshot:
         node.take_snapshot(node.create())
     new = node.add_disk()
-    manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
+    manual.copy_by_hand(SSD, new.path)
     node.shell(f"cd mnt/ssd; rm -r volumes disk-id {'generation' if has_snapshot else ''}")
     node.restart()
     node.unmount("mnt/ssd")
@@ -139,7 +139,7 @@ def test_old_files_under_a_disk_in_fstab_are_refused_after_a_reset_of_the_kubele
     node.pools["default"] = "mnt/ssd"
     node.start()
     volume, disk = node.write(node.create(), "monday"), node.add_disk()
-    manual.run_section("Replace a disk", POOL=SSD, NEW=disk.path)
+    manual.copy_by_hand(SSD, disk.path)
     disk.mount(SSD)
     node.add_to_fstab("mnt/ssd", disk.fs)
     node.write(volume, "tuesday")
@@ -224,12 +224,12 @@ def test_a_thick_volume_keeps_its_space_on_a_new_btrfs_disk(node, way):
     overwrite(node.client.mount(volume), volume.size)
     node.client.unmount(volume)
     if way == "as documented":
-        manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
+        manual.replace_disk(SSD, new)
     else:
         node.shell(f"cp -a mnt/ssd/. {new.path}")
-    linux.sync(new.path)
-    node.unmount("mnt/ssd")
-    new.mount(SSD)
+        linux.sync(new.path)
+        node.unmount("mnt/ssd")
+        new.mount(SSD)
     assert (new.free() - node.client.capacity() < volume.size) == (way != "without chattr")
     node.create(size=node.client.capacity(), fs=None)
     write_pages(node.client.mount(volume), range(0, volume.size, 128 << 10), 64 << 10)
@@ -238,7 +238,7 @@ def test_a_thick_volume_keeps_its_space_on_a_new_btrfs_disk(node, way):
 def test_a_restart_does_not_make_a_copy_outdated(node):
     start_on_disk(node)
     volume, new = node.write(node.create(), "precious"), node.add_disk()
-    manual.run_section("Replace a disk", POOL=SSD, NEW=new.path)
+    manual.copy_by_hand(SSD, new.path)
     node.restart()
     node.unmount("mnt/ssd")
     new.mount(SSD)
@@ -249,7 +249,7 @@ def test_a_copy_after_a_shutdown_with_pods_needs_a_confirmation(node):
     old, new = start_on_disk(node), node.add_disk()
     volume = node.run_pod(node.create(), "precious")
     node.reboot()
-    manual.run_section("Replace a disk", POOL=old.path, NEW=new.path)
+    manual.copy_by_hand(old.path, new.path)
     new.mount(SSD)
     node.start()
     confirm(node, volume)

@@ -83,7 +83,7 @@ def test_a_volume_with_a_clone_in_another_pool_can_be_overwritten_while_one_pool
 def test_a_volume_can_be_overwritten_after_the_pool_of_its_clone_is_copied_to_a_new_disk(node, fs, restarts):
     disk, volume, clone = start_with_clone_in_another_pool(node, fs)
     new = node.add_disk()
-    manual.run_section("Replace a disk", POOL=ROOT / "mnt/disk/b", NEW=new.path)
+    manual.copy_by_hand(ROOT / "mnt/disk/b", new.path)
     new.mount(ROOT / "mnt/disk/b")
     if restarts:
         node.restart()
@@ -201,8 +201,8 @@ def test_an_expansion_of_a_volume_with_a_snapshot_needs_its_new_bytes_twice(node
     node.client.expand(volume, volume.size + node.client.capacity() - 8 * MIB)
 
 
-@pytest.mark.parametrize("section", ["Replace a disk", "Restore an image", "Large snapshots after a copy"])
-def test_snapshots_stay_small_after_the_manuals_commands(node, section):
+@pytest.mark.parametrize("command", ["replace", "restore", "compact"])
+def test_snapshots_stay_small_after_the_manuals_commands(node, command):
     node.pools["default"] = "mnt/disk"
     disk = node.add_disk("mnt/disk")
     node.start()
@@ -210,15 +210,12 @@ def test_snapshots_stay_small_after_the_manuals_commands(node, section):
     image, backup = disk.path / f"volumes/{volume.name}.img", ROOT / f"{volume.name}.img"
     linux.run("cp", "--sparse=never", image, backup)
     node.stop()
-    if section == "Replace a disk":
-        new = node.add_disk("mnt/new")
-        manual.run_section(section, POOL=disk.path, NEW=new.path)
-        node.unmount("mnt/disk")
-        new.mount(ROOT / "mnt/disk")
-        disk = new
+    if command == "replace":
+        disk = node.add_disk()
+        manual.replace_disk(ROOT / "mnt/disk", disk)
     else:
         linux.run("cp", "--sparse=never", "--preserve=timestamps", backup, image)
-        manual.run_section(section, POOL=disk.path, BACKUP=backup, IMAGE=image)
+        manual.loop_disk(command, image, *([backup] if command == "restore" else []))
     node.start()
     node.wait_until_all_are_ready()
     image = disk.path / f"volumes/{volume.name}.img"
