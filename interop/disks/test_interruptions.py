@@ -56,6 +56,7 @@ class Scenario:
             self.mount_old_disk()
 
     def mount_old_disk(self):
+        assert self.old
         linux.mount("none", self.old.path, flags=linux.MS_REMOUNT)
         self.old.mount(POOL)
 
@@ -109,7 +110,7 @@ class Scenario:
         assert POOL.samefile(self.new.path) == (self.procedure == "replace" and step != "undo")
         assert not os.statvfs(POOL).f_flag & os.ST_RDONLY
         if step == "finish":
-            assert not record_of(self.path).exists() and not list(POOL.glob(".*"))
+            assert not record_of(self.path).exists() and not list(POOL.glob("loop-disk-*"))
         else:
             self.check_originals()
 

@@ -60,7 +60,7 @@ def test_pods_write_to_the_disk_that_replaces_a_whole_disk(node, value):
     refuses("your last undo has failed", *FINISH)
     assert "you can discard" in loop_disk(*FINISH)
     assert file.read_text() == "tuesday"
-    assert not record_of(POOL).exists() and not list(POOL.glob(".*"))
+    assert not record_of(POOL).exists() and not list(POOL.glob("loop-disk-*"))
 
 
 def test_finish_notices_pods_that_still_write_to_the_old_disk(node):
