@@ -115,6 +115,27 @@ def test_finish_refuses_while_a_pod_runs_after_an_incomplete_restore(node):
     assert node.read(volume) == "tuesday"
 
 
+def test_after_an_interrupted_finish_only_finish_continues(node):
+    volume, image, backup = start(node)
+    loop_disk("restore", image, backup)
+    node.client.mount(volume)
+    refuses("has failed", "finish", image, PATH=path_with("rm", '$REAL "$@"; exit 1'))
+    node.client.unmount(volume)
+    refuses("finish has already deleted", "undo", image)
+    refuses("finish was interrupted", "restore", image, backup)
+    loop_disk("finish", image)
+    assert node.read(volume) == "monday"
+
+
+def test_a_restore_does_not_continue_an_interrupted_undo(node):
+    volume, image, backup = start(node)
+    loop_disk("restore", image, backup)
+    refuses("has failed", "undo", image, PATH=path_with("mv", "exit 1"))
+    refuses("undo was interrupted", "restore", image, backup)
+    loop_disk("undo", image)
+    assert node.read(volume) == "tuesday"
+
+
 def test_a_pod_that_starts_during_the_copy_keeps_its_image(node):
     volume, image, backup = start(node)
     refuses("has failed", "restore", image, backup, PATH=path_with("mv", "exit 1"))
@@ -154,6 +175,10 @@ def test_the_restore_of_a_snapshot_or_of_a_deleted_volume_is_finished_without_a_
     loop_disk("restore", snapshot_image, back_up(snapshot_image))
     loop_disk("restore", image, backup)
     assert node.client.volume_ids() == {volume.id}
+    for file in (snapshot_image, image.with_suffix(".json")):
+        file.rename(ROOT / "away")
+        refuses("only for a snapshot", "finish", file.with_suffix(".img"), "--without-pod")
+        (ROOT / "away").rename(file)
     node.client.delete(volume)
     for file in (snapshot_image, image):
         refuses("add --without-pod", "finish", file)

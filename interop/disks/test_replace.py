@@ -53,7 +53,9 @@ def test_pods_write_to_the_disk_that_replaces_a_whole_disk(node, value):
     for _ in range(2):
         assert "restart the driver's pod" in loop_disk(*REPLACE)
     node.restart()
-    node.write(volume, "tuesday")
+    node.run_pod(volume, "tuesday")
+    refuses("a pod uses", *UNDO)
+    node.client.unmount(volume)
     refuses("only the new disk has the latest data", *UNDO)
     reboot_with(node, new)
     file = node.client.mount(volume)
@@ -190,6 +192,8 @@ def test_new_has_to_be_a_mount_point(node):
     linux.unmount(NEW)
     manual.copy_by_hand(new.path, NEW)
     refuses("mounted neither at", *REPLACE)
+    node.add_disk().mount(NEW)
+    refuses("mounted neither at", *REPLACE)
     loop_disk(*UNDO)
     assert node.read(volume) == "monday"
 
@@ -225,6 +229,26 @@ def test_a_whole_disk_stays_if_another_file_was_not_copied_completely(node):
     assert POOL.samefile(old.path)
     loop_disk(*REPLACE)
     assert (POOL / "archive").read_bytes() == (old.path / "archive").read_bytes()
+
+
+def test_a_failed_copy_continues_only_with_the_same_disks(node):
+    old, new, volume = start(node)
+    other, fails_late = node.add_disk(), path_with("cp", '$REAL "$@"; [ "$1" = --version ]')
+    refuses("the copy has failed", *REPLACE, PATH=fails_late)
+    reboot_with(node, new=new)
+    refuses("the old disk .* is not mounted", *REPLACE)
+    manual.copy_by_hand(old.path, other.path)
+    reboot_with(node, old, other)
+    refuses("may have newer data", *REPLACE)
+    assert image_of(volume, new.path).exists() and image_of(volume, other.path).exists()
+
+
+def test_a_disk_that_is_mounted_during_the_copy_stops_the_swap(node):
+    start(node, "directory")
+    (POOL / "fast").mkdir()
+    mounts = path_with("cp", f'$REAL "$@"; [ "$1" = --version ] || mount -t tmpfs tmpfs {POOL}/fast')
+    refuses("first unmount", *REPLACE, PATH=mounts)
+    assert not OLD.exists()
 
 
 def test_a_write_during_the_copy_stops_the_swap(node):
@@ -265,6 +289,8 @@ def test_a_failed_swap_can_be_undone(node, value, kind):
     loop_disk(*UNDO)
     node.restart()
     assert node.read(volume) == "monday"
+    refuses("not empty", *REPLACE)
+    refuses("your last replace", *FINISH)
     loop_disk(*FINISH)
     assert node.read(node.write(volume, "tuesday")) == "tuesday"
 
