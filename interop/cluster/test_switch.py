@@ -1,6 +1,7 @@
 """The commands of docs/guides/switch.md, on a chart with the upstream controllers."""
 
 import re
+import shutil
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -12,11 +13,11 @@ from threading import Event, Thread
 
 import pytest
 
-from harness import scripted, status
+from harness import cluster, scripted, status
 from harness.cluster import NODE, WORK, api, kubectl, until
 from harness.objects import CLAIMS, EVENTS, VOLUMES
 from harness.pages import ROOT, blocks
-from harness.switching import IMAGE, SIDECARS, User, expect_controllers, pods
+from harness.switching import CHART, IMAGE, SIDECARS, User, expect_controllers, pods
 from harness.workloads import count, create, execute, start_pod, wait_until_ready
 
 pytestmark = pytest.mark.usefixtures("viewer")
@@ -119,75 +120,85 @@ def test_configuration_and_node_pods(helm, afterwards):
     assert "csi-identity" not in kubectl("get configmaps --namespace=storage")
 
 
+@pytest.mark.parametrize(("helm", "shell"), [(3, "zsh"), (4, "bash")])
+def test_the_printed_values_switch_and_go_back_in_a_new_shell(helm, shell, afterwards):
+    user = User(helm, shell)
+    user.import_images()
+    [values] = [block for block in blocks(PAGE, "bash") if block.startswith("RELEASE=")]
+    printed = dict(word.split("=") for word in values.split())
+    for name in printed:
+        del user.environment[name]
+    cluster.import_image(printed["IMAGE"])
+    serve_chart(user, afterwards, printed["CHART"], printed["VERSION"])
+    user.run(f"{values}helm install $RELEASE $CHART -n $NAMESPACE --create-namespace --wait")
+
+    def follow(heading, change="", fails=False):
+        return user.run(f"{values}{change}\n{blocks(PAGE, 'bash', heading)[0]}", fails)
+
+    def is_switched():
+        return printed["IMAGE"] in user.run(f"{values}kubectl get deployment controller -n $NAMESPACE -o yaml")
+
+    follow("1. Check")
+    assert "Changed" in follow("2. Preview")
+    for name in ("RELEASE", "NAMESPACE", "CHART", "VERSION", "IMAGE"):
+        assert f"{name}: parameter" in follow("3. Switch", f"unset {name}", fails=True)
+    follow("3. Switch")
+    for name in ("RELEASE", "NAMESPACE", "REVISION"):
+        assert f"{name}: parameter" in follow("5. Go back", f"{name}=", fails=True)
+    assert is_switched()
+    follow("5. Go back")
+    assert not is_switched()
+    user.run(f"{values}helm uninstall $RELEASE -n $NAMESPACE; kubectl delete namespace $NAMESPACE")
+
+
 @pytest.mark.parametrize(("installer", "helm"), [(3, 3), (4, 4), (3, 4)])
 def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(installer, helm, afterwards):
     User(installer).install(afterwards, "leaderElection=false")
     [node_pod], user = pods("node"), User(helm)
     user.directory = Path(mkdtemp(dir=WORK))
-    user.environment["CHART"] = url = serve_chart(user, afterwards)
+    shutil.copy(ROOT / "deploy/helm-keep-mounts", user.directory)
+    serve_chart(user, afterwards, "acme/scripted", "1.0.0")
+    user.environment["CHART"] = "acme/scripted"
     assert blocks(PAGE, "bash") == blocks(ROOT / "docs/zh-CN/switch.md", "bash")
+    upgrade, rollback = "helm-keep-mounts upgrade", "helm-keep-mounts rollback"
+    nodes = "--post-renderer-args --nodes"
 
-    def expect_same_pod(is_switched):
+    def expect_same_pod(strategy, is_switched):
         def observed():
             found = api("/apis/apps/v1/namespaces/storage/daemonsets/node")
             return found["status"]["observedGeneration"] == found["metadata"]["generation"] and found["spec"]
 
         spec = until("Kubernetes has seen the DaemonSet", observed, 60)
-        assert (spec["updateStrategy"]["type"], IMAGE in str(spec)) == ("OnDelete", is_switched)
+        assert (spec["updateStrategy"]["type"], IMAGE in str(spec)) == (strategy, is_switched)
         found = [(pod["metadata"]["uid"], pod["metadata"].get("deletionTimestamp")) for pod in pods("node")]
         assert found == [(node_pod["metadata"]["uid"], None)]
 
-    for value in ("", "true"):
-        user.environment["FUSE"] = value
-        assert "lacks OnDelete" in user.follow("helm upgrade", fails=True)
-    user.environment |= {"FUSE": "no", "CHART": f"{url}.typo"}
-    assert user.follow("helm pull", "|| echo $CHART").startswith(f"{url}.typo\n")
-    user.environment["CHART"] = url
-    user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
-    # The user overlooks the refusal, and switches.
-    [switch] = blocks(PAGE, "bash", "3. Switch")
-    assert user.follow("protected", f"|| {switch}", fails=True).count("lacks OnDelete") == 2
-    user.run("sed --in-place s/RollingUpdate/OnDelete/ $CHART/templates/driver.yaml")
-    # Helm records this revision with OnDelete, but Kubernetes rejects the DaemonSet.
-    user.run("sed --in-place 's/mountPropagation: Bi/mountPropagation: Uni/' $CHART/templates/driver.yaml")
-    assert "Unidirectional" in user.follow("protected", fails=True)
-    user.run("sed --in-place s/Unidirectional/Bidirectional/ $CHART/templates/driver.yaml")
-    user.environment["VERSION"] = ""
-    assert "VERSION: parameter null" in user.follow("protected", fails=True)
-    user.environment["VERSION"] = "1.0.0"
-    assert "protected" in user.follow("protected").splitlines()
+    # Without --nodes, the chart needs no change.
+    user.follow(upgrade)
+    expect_controllers(True, "switched")
+    user.follow(rollback)
+    assert "set its update strategy to OnDelete" in user.follow(upgrade, nodes, fails=True)
+    expect_same_pod("RollingUpdate", False)
+
+    [pull] = re.findall("`(helm pull .*?)`", PAGE.read_text())
+    user.run(f"{pull}; sed --in-place s/RollingUpdate/OnDelete/ scripted/templates/driver.yaml")
+    user.environment["CHART"] = "./scripted"
+    user.follow(upgrade, nodes)
+    expect_same_pod("OnDelete", True)
     assert "leaderElection: false" in user.run("helm get values $RELEASE -n $NAMESPACE")
 
     # In a new shell, the user sets the first values again.
-    user.environment["CHART"] = url
-    assert "lacks OnDelete" in user.follow("helm upgrade", "--post-renderer-args --nodes", fails=True)
-    expect_same_pod(False)
-    user.environment["CHART"] = user.follow("helm pull", "&& echo $CHART").splitlines()[-1]
-    user.follow("helm upgrade", "--post-renderer-args --nodes")
-    # Helm would delete a DaemonSet that gets another name.
-    user.run("sed --in-place 's/{name: node}/{name: renamed}/' $CHART/templates/driver.yaml")
-    assert "lacks OnDelete" in user.follow("helm upgrade", fails=True)
-    assert "already protected" in user.follow("protected")
-    assert "lacks OnDelete" in user.follow("helm rollback", fails=True)
-    expect_same_pod(True)
-    history = user.run("helm history $RELEASE -n $NAMESPACE")
-    [user.environment["REVISION"]] = re.findall(r"(?m)^(\d+).*\sOnDelete\s*$", history)
+    user.environment["CHART"] = "acme/scripted"
+    assert "may be outdated" in user.follow(upgrade, nodes, fails=True)
+    assert "choose a revision that has the update strategy OnDelete" in user.follow(rollback, fails=True)
+    expect_same_pod("OnDelete", True)
+    user.run("./helm-keep-mounts upgrade $RELEASE ./scripted -n $NAMESPACE --reuse-values")
+    expect_same_pod("OnDelete", False)
+    # The pod matches the first revision again.
     for _ in range(2):
-        user.follow("helm rollback")
-    assert "lacks OnDelete" in user.follow("helm upgrade", fails=True)
+        user.follow(rollback)
     expect_controllers(False, "restored")
-    expect_same_pod(False)
-
-
-def test_no_step_undoes_a_fuse_protection_that_was_patched_in(afterwards):
-    user = User(3)
-    user.install(afterwards)
-    kubectl("patch daemonset node --namespace=storage --patch 'spec: {updateStrategy: {type: OnDelete}}'")
-    assert "lacks OnDelete" in user.follow("helm upgrade", "--post-renderer-args --nodes", fails=True)
-    assert "lacks OnDelete" in user.follow("helm rollback", fails=True)
-    typed = "; NAMESPACE=other; guarded helm upgrade acme $CHART -n storage"
-    assert "expected upgrade" in user.follow("guarded()", typed, fails=True)
-    assert api("/apis/apps/v1/namespaces/storage/daemonsets/node")["spec"]["updateStrategy"]["type"] == "OnDelete"
+    expect_same_pod("RollingUpdate", False)
 
 
 def test_the_drain_of_the_fuse_steps_refuses_to_delete_bare_pods_and_local_files(afterwards):
@@ -209,15 +220,18 @@ def test_the_drain_of_the_fuse_steps_refuses_to_delete_bare_pods_and_local_files
     wait_until_ready("writer", seconds=120)
 
 
-def serve_chart(user, afterwards):
-    """Serves the user's chart as an archive, and returns its URL."""
-    user.run("helm package $CHART")
-    [archive] = user.directory.glob("*.tgz")
-    server = HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=user.directory))
+def serve_chart(user, afterwards, reference, version):
+    """Serves the test chart as REPOSITORY/NAME, and adds that repository to the user's Helm."""
+    repository, name = reference.split("/")
+    directory = Path(mkdtemp(dir=WORK))
+    shutil.copytree(CHART, directory / name)
+    (directory / name / "Chart.yaml").write_text(f"{{apiVersion: v2, name: {name}, version: {version}}}")
+    user.run(f"cd {directory}; helm package {name}; helm repo index .")
+    server = HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=directory))
     Thread(target=server.serve_forever, daemon=True).start()
     afterwards.callback(server.server_close)
     afterwards.callback(server.shutdown)
-    return f"http://127.0.0.1:{server.server_port}/{archive.name}"
+    user.run(f"helm repo add --force-update {repository} http://127.0.0.1:{server.server_port}")
 
 
 @contextmanager

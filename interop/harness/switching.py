@@ -1,9 +1,9 @@
 """A user who follows the pages about `switch`, with a chart that has the upstream controllers."""
 
 import os
-import re
 import subprocess
 from contextlib import ExitStack
+from pathlib import Path
 
 from harness import build, cluster, leftovers, scripted
 from harness.cluster import WORK, Json, api, expect, kubectl, until
@@ -20,9 +20,10 @@ SIDECARS = ["livenessprobe", "attacher", "provisioner", "resizer", "snapshotter"
 class User:
     """Has a shell with one version of Helm, and with the variables of the pages."""
 
-    def __init__(self, helm: int) -> None:
+    def __init__(self, helm: int, shell: str = "bash") -> None:
+        self.shell = shell
         self.environment = {
-            "PATH": f"{build.helms()[helm]}:{BUILT}:{os.environ['PATH']}",
+            "PATH": f"{build.helms()[helm]}:{kubectl_directory()}:{BUILT}:{os.environ['PATH']}",
             "HOME": f"{WORK}/helm-{helm}",
             "KUBECONFIG": f"{WORK}/admin.kubeconfig",
             "RELEASE": "acme",
@@ -30,7 +31,6 @@ class User:
             "CHART": str(CHART),
             "VERSION": "1.0.0",
             "REVISION": "1",
-            "FUSE": "no",
             "IMAGE": IMAGE,
             "WORKLOAD": "Deployment/controller",
             "APP_NAMESPACE": "default",
@@ -43,16 +43,13 @@ class User:
         self.directory = WORK
 
     def follow(self, words: str, flags: str = "", fails: bool = False, page: str = "guides/switch") -> str:
-        """Runs the first block of a page that has these words, with the functions that the page defines."""
-        steps = blocks(ROOT / f"docs/{page}.md", "bash")
-        functions = "".join(block for block in steps if re.match(r"\w+\(\)", block))
-        [block, *_] = [block for block in steps if words in block]
-        return self.run(f"{functions}{block.strip()} {flags}", fails)
+        """Runs the first block of a page that has these words."""
+        [block, *_] = [block for block in blocks(ROOT / f"docs/{page}.md", "bash") if words in block]
+        return self.run(f"{block.strip()} {flags}", fails)
 
     def run(self, script: str, fails: bool = False) -> str:
         """Returns all that the user sees."""
-        function = f'kubectl() {{ {" ".join(cluster.PLAIN_KUBECTL)} "$@"; }}; export -f kubectl'
-        command = ["bash", "-eo", "pipefail", "-c", f"{function}\n{script}"]
+        command = [self.shell, "-eo", "pipefail", "-c", script]
         ended = subprocess.run(
             command, env=self.environment, cwd=self.directory, capture_output=True, text=True, check=False
         )
@@ -80,6 +77,15 @@ class User:
         # Without Helm, the user has to delete these.
         role = "csi-identity:storage:deployment:controller"
         kubectl(f"delete clusterrole,clusterrolebinding {role} --ignore-not-found")
+
+
+def kubectl_directory() -> Path:
+    """Returns a directory whose `kubectl` is the cluster's version."""
+    file = WORK / "user-bin/kubectl"
+    file.parent.mkdir(exist_ok=True)
+    file.write_text(f'#!/bin/sh\nexec {" ".join(cluster.PLAIN_KUBECTL)} "$@"\n')
+    file.chmod(0o755)
+    return file.parent
 
 
 def pods(app: str) -> list[Json]:

@@ -1,0 +1,334 @@
+"""What deploy/helm-keep-mounts lets Helm do, with a chart that has only a DaemonSet."""
+
+import json
+import shutil
+from pathlib import Path
+from tempfile import mkdtemp
+
+import pytest
+
+from harness import cluster
+from harness.cluster import ADDRESS, NODE, WORK, api, kubectl, until
+from harness.pages import ROOT
+from harness.switching import User, pods
+
+SCRIPT = ROOT / "deploy/helm-keep-mounts"
+UNCHECKED, AT_RISK = 2, 3
+DAEMONSET = "/apis/apps/v1/namespaces/storage/daemonsets/node"
+TEMPLATE = """\
+{{- if .Values.name }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: {{ .Values.name }}, namespace: "{{ .Values.namespace }}"}
+spec:
+  updateStrategy: {type: {{ .Values.strategy }}}
+  selector: {matchLabels: {app: node}}
+  template:
+    metadata: {labels: {app: node}}
+    spec: {{ toJson .Values.pod }}
+{{- end }}
+"""
+CONTAINER = {"name": "driver", "image": "busybox", "imagePullPolicy": "Never", "command": ["sleep", "infinity"]}
+POD = {"containers": [CONTAINER], "terminationGracePeriodSeconds": 0}
+UPGRADE, ROLLBACK = "upgrade acme ./chart -n storage", "rollback acme 1 -n storage"
+NEW_POD, ON_DELETE = "--set pod.hostname=new", "--set strategy=OnDelete"
+CHANGED = "DaemonSet storage/node would replace its pods with a changed pod template"
+MOVED = "DaemonSet storage/node would get another node selector, affinity or tolerations"
+# Counts the calls of helm and kubectl, and fails the call with the number FAILING_CALL.
+FAULTY_TOOL = """\
+#!/bin/sh
+printf '%s\\n' "${0##*/} $*" >>calls
+[ "$(wc -l <calls)" != "$FAILING_CALL" ] || exit 1
+PATH=${PATH#*:} exec "${0##*/}" "$@"
+"""
+
+both_helms = pytest.mark.parametrize("helm", [3, 4])
+
+
+class Release:
+    """An installed chart, and a user who changes it through the script."""
+
+    def __init__(self, helm, flags=""):
+        self.user = User(helm)
+        self.directory = self.user.directory = Path(mkdtemp(dir=WORK))
+        self.write("chart/Chart.yaml", "{apiVersion: v2, name: node, version: 1.0.0}")
+        self.write("chart/values.yaml", json.dumps({"name": "node", "strategy": "RollingUpdate", "pod": POD}))
+        self.write("chart/templates/node.yaml", TEMPLATE)
+        self.write("chart/templates/NOTES.txt", "REVISION: 1\nThese notes: are not: YAML")
+        self.user.run(f"{SCRIPT} {UPGRADE} --install --create-namespace {flags}")
+        until("the node pod runs", lambda: api(DAEMONSET)["status"]["numberReady"], 60)
+
+    def write(self, name, text):
+        file = self.directory / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        return file
+
+    def accepts(self, arguments, prefix=""):
+        """Asserts that Helm writes a new revision, and that the node pods stay. Returns the output."""
+        old_pods, old_revision = node_pods(), last_revision()
+        output = self.user.run(f"{prefix} {SCRIPT} {arguments}")
+        assert node_pods() == old_pods and last_revision() > old_revision
+        return output
+
+    def stops(self, code, message, arguments, prefix=""):
+        """Asserts that the script stops with this exit code and message, and that Helm has not run."""
+        old_revision = last_revision()
+        output = self.user.run(f"{prefix} {SCRIPT} {arguments} 2>&1 || echo exit code $?")
+        assert message in output and output.endswith(f"exit code {code}\n"), output
+        assert last_revision() == old_revision
+
+    def replace_pod(self):
+        kubectl("delete pods --all --namespace=storage")
+        until("the new pod is counted", lambda: api(DAEMONSET)["status"].get("updatedNumberScheduled"), 60)
+
+
+@both_helms
+def test_a_changed_pod_template_needs_on_delete(helm):
+    release = Release(helm)
+    release.accepts(UPGRADE)
+    release.stops(AT_RISK, f"{CHANGED}\nset its update strategy to OnDelete", f"{UPGRADE} {NEW_POD}")
+    release.accepts(f"{UPGRADE} {NEW_POD} {ON_DELETE}")
+    # The first revision only lacks a field.
+    release.stops(AT_RISK, f"{CHANGED}\nchoose a revision", ROLLBACK)
+    release.accepts(f"{UPGRADE} {ON_DELETE}")
+    release.accepts("rollback acme 3 -n storage")
+
+
+@both_helms
+def test_on_delete_can_be_undone_once_the_pods_are_replaced(helm):
+    release = Release(helm)
+    release.accepts(f"{UPGRADE} {ON_DELETE}")
+    release.accepts(ROLLBACK)
+    release.accepts(f"{UPGRADE} {NEW_POD} {ON_DELETE}")
+    release.stops(AT_RISK, "may be outdated", f"{UPGRADE} {NEW_POD}")
+    release.replace_pod()
+    release.accepts(f"{UPGRADE} {NEW_POD}")
+    assert api(DAEMONSET)["spec"]["updateStrategy"]["type"] == "RollingUpdate"
+
+
+@both_helms
+def test_on_delete_does_not_allow_a_removed_or_moved_daemonset(helm):
+    release = Release(helm, f"{ON_DELETE} --set pod.nodeSelector.'kubernetes\\.io/os'=linux")
+    upgrade = f"{UPGRADE} --reuse-values"
+    for change in ("name=renamed", "name=", "namespace=default"):
+        release.stops(AT_RISK, "DaemonSet storage/node would be deleted", f"{upgrade} --set {change}")
+    term = "pod.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0]"
+    affinity = f"{term}.matchExpressions[0].key=disk,{term}.matchExpressions[0].operator=Exists"
+    for change in ("pod.nodeSelector.disk=ssd", affinity, "pod.tolerations[0].key=storage"):
+        release.stops(AT_RISK, MOVED, f"{upgrade} --set '{change}'")
+
+
+@both_helms
+def test_changes_by_hand_stop_only_an_upgrade_that_would_undo_them(helm):
+    release = Release(helm)
+    kubectl("rollout restart daemonset/node --namespace=storage")
+    kubectl("rollout status daemonset/node --namespace=storage --timeout=60s")
+    release.accepts(UPGRADE)
+    force = "--force" if helm == 3 else "--force-replace --server-side=false"
+    release.stops(AT_RISK, f"{CHANGED}, because the DaemonSet in the cluster differs", f"{UPGRADE} {force}")
+
+    kubectl("set image daemonset/node --namespace=storage driver=busybox:latest")
+    kubectl("rollout status daemonset/node --namespace=storage --timeout=60s")
+    kubectl("patch daemonset node --namespace=storage --patch 'spec: {updateStrategy: {type: OnDelete}}'")
+    node_pods()
+    for command in (UPGRADE, ROLLBACK):
+        release.stops(AT_RISK, f"{CHANGED}, because the DaemonSet in the cluster differs", command)
+
+
+def test_a_toleration_that_was_added_by_hand_is_kept_despite_on_delete():
+    flags = f"{ON_DELETE} --set 'pod.tolerations[0].key=storage'"
+    release = Release(3, flags)
+    patch = "spec: {template: {spec: {tolerations: [{key: storage}, {key: gpu}]}}}"
+    kubectl(f"patch daemonset node --namespace=storage --patch '{patch}'")
+    node_pods()
+    release.stops(AT_RISK, MOVED, f"{UPGRADE} {flags}")
+
+
+@both_helms
+def test_a_failed_revision_does_not_hide_the_deployed_revision(helm):
+    release = Release(helm, NEW_POD)
+    # Helm records a revision without the hostname, but Kubernetes rejects its DaemonSet.
+    rejected = f"{UPGRADE} --set strategy=Unknown"
+    release.stops(UNCHECKED, "Unknown", rejected)
+    release.user.run(f"helm {rejected}", fails=True)
+    release.stops(AT_RISK, CHANGED, UPGRADE)
+
+
+def test_a_field_that_a_failed_revision_has_added_is_not_removed():
+    release = Release(4)
+    hook = {"name": "Invalid", "annotations": {"helm.sh/hook": "post-upgrade"}}
+    file = release.write(
+        "chart/templates/hook.yaml", json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": hook})
+    )
+    release.user.run(f"helm {UPGRADE} {NEW_POD}", fails=True)
+    kubectl("rollout status daemonset/node --namespace=storage --timeout=60s")
+    file.unlink()
+    for command in (UPGRADE, ROLLBACK):
+        release.stops(AT_RISK, CHANGED, command)
+
+
+def test_recreate_pods_is_refused():
+    Release(3, ON_DELETE).stops(AT_RISK, "because of --recreate-pods", f"{ROLLBACK} --recreate-pods")
+
+
+def test_an_installation_that_adopts_a_daemonset_is_checked():
+    release = Release(3)
+    kubectl("delete secrets --all --namespace=storage")
+    release.stops(AT_RISK, CHANGED, f"{UPGRADE} --install {NEW_POD}")
+
+
+def test_a_daemonset_without_pods_may_change():
+    release = Release(3)
+    release.user.run(f"helm {UPGRADE} --set pod.nodeSelector.os=windows")
+    until("the pod is gone", lambda: not pods("node") and not api(DAEMONSET)["status"]["numberMisscheduled"], 60)
+    release.accepts(f"{UPGRADE} --set pod.nodeSelector.os=other {NEW_POD}")
+
+
+def test_a_pod_on_a_tainted_node_is_protected(afterwards):
+    release = Release(3)
+    kubectl(f"taint node {NODE} storage:NoSchedule")
+    afterwards.callback(kubectl, f"taint node {NODE} storage-")
+    release.accepts(f"{UPGRADE} {NEW_POD} {ON_DELETE}")
+    until("the pod is misscheduled", lambda: api(DAEMONSET)["status"]["numberMisscheduled"], 60)
+    release.stops(AT_RISK, "may be outdated", f"{UPGRADE} {NEW_POD}")
+
+
+@both_helms
+def test_each_spelling_of_a_command_is_checked(helm):
+    release = Release(helm)
+    release.write("values.yaml", "{}")
+    for command in [
+        "upgrade --install acme ./chart --namespace storage --output json",
+        "-n storage upgrade --description text -f values.yaml acme ./chart --debug",
+        "--namespace=storage upgrade --wait=false acme -ojson ./chart",
+        "upgrade -in storage acme ./chart",
+        "upgrade acme ./chart -n other -nstorage",
+        "upgrade -n=storage acme ./chart --description --namespace=other",
+    ]:
+        release.stops(AT_RISK, CHANGED, f"{command} {NEW_POD}")
+        release.accepts(command)
+    release.accepts("rollback --timeout 1m acme --namespace storage 2")
+    assert json.loads(release.accepts(f"{UPGRADE} -o json"))["name"] == "acme"
+
+
+@both_helms
+def test_the_script_checks_the_cluster_and_namespace_that_helm_uses(helm):
+    release = Release(helm)
+    # Only the context `driver` works as it is.
+    server = {"server": f"https://{ADDRESS}", "insecure-skip-tls-verify": True}
+    config = {
+        "clusters": [
+            {"name": "driver", "cluster": server},
+            {"name": "other", "cluster": {"server": "https://127.0.0.1:1"}},
+        ],
+        "users": [{"name": "admin", "user": {"token": "admin"}}],
+        "contexts": [
+            {"name": "driver", "context": {"cluster": "driver", "user": "admin", "namespace": "storage"}},
+            {"name": "other", "context": {"cluster": "other"}},
+        ],
+    }
+    release.user.environment["KUBECONFIG"] = str(
+        release.write("other", json.dumps(config | {"current-context": "other"}))
+    )
+    release.write("driver", json.dumps(config | {"current-context": "driver"}))
+    direct = f"-n storage --kube-apiserver https://{ADDRESS} --kube-token admin"
+    for prefix, flags in [
+        ("", "--kube-context driver"),
+        ("HELM_KUBECONTEXT=driver", ""),
+        ("HELM_KUBECONTEXT=other", "--kube-context=driver"),
+        ("", "--kubeconfig driver"),
+        ("KUBECONFIG=driver:other", ""),
+        (f"KUBECONFIG={WORK}/admin.kubeconfig HELM_NAMESPACE=storage", ""),
+        ("", f"{direct} --kube-insecure-skip-tls-verify"),
+        (f"HELM_KUBECAFILE={WORK}/apiserver.crt", direct),
+    ]:
+        release.stops(AT_RISK, CHANGED, f"upgrade acme ./chart {flags} {NEW_POD}", prefix)
+    release.accepts("--kube-context driver rollback acme 1")
+
+
+def test_the_script_needs_only_the_permissions_of_helms_user_in_the_namespace():
+    release = Release(3)
+    kubectl("create role upgrade --namespace=storage --verb=get,list,create,update,patch --resource=secrets,daemonsets")
+    kubectl("create rolebinding upgrade --namespace=storage --role=upgrade --group=storage")
+    as_user = "--kube-as-user alice --kube-as-group staff --kube-as-group storage"
+    release.accepts(f"{UPGRADE} {as_user}")
+    release.stops(AT_RISK, CHANGED, f"{UPGRADE} {as_user} {NEW_POD}")
+    kubectl("patch role upgrade --namespace=storage --type=json --patch '[{op: remove, path: /rules/1}]'")
+    release.stops(UNCHECKED, 'User "alice" cannot get resource "daemonsets"', f"{ROLLBACK} {as_user}")
+
+
+def test_other_commands_go_to_helm_unchanged():
+    release = Release(3)
+    for arguments in ("version --short", "-n storage get manifest acme", "upgrade --help", "template upgrade ./chart"):
+        assert release.user.run(f"{SCRIPT} {arguments}") == release.user.run(f"helm {arguments}")
+    assert "hostname" in release.user.run(f"echo 'pod: {{hostname: new}}' | {SCRIPT} template ./chart -f -")
+    release.stops(1, "not found", "status missing")
+    assert "Exit code" in release.user.run(f"{SCRIPT} --help")
+
+
+def test_arguments_that_cannot_be_checked_are_refused():
+    release = Release(3)
+    release.accepts(UPGRADE)
+    for revision in ("", "0", "01"):
+        release.stops(UNCHECKED, "expected a revision", f"rollback acme {revision} -n storage")
+    release.stops(UNCHECKED, "not found", "rollback acme 9 -n storage")
+    release.stops(UNCHECKED, "has no deployed releases", "upgrade acme ./chart")
+    release.stops(UNCHECKED, "expected a value after --description", f"{UPGRADE} {NEW_POD} --description")
+    for values in ("-f -", "--set-file=text=-", "--values /dev/stdin", "-f <(echo {})"):
+        release.stops(UNCHECKED, "expected a regular file", f"{UPGRADE} {values}", "echo {} |")
+
+
+def test_a_missing_tool_or_the_script_itself_as_helm_is_refused():
+    release = Release(3)
+    tools = release.directory / "tools"
+    tools.mkdir()
+    (tools / "bash").symlink_to(shutil.which("bash", path=release.user.environment["PATH"]))
+    release.stops(UNCHECKED, "cannot find helm", UPGRADE, f"PATH={tools}")
+    (tools / "helm").symlink_to(SCRIPT)
+    release.stops(UNCHECKED, "cannot find kubectl", UPGRADE, f"PATH={tools}")
+    (tools / "kubectl").symlink_to(WORK / "user-bin/kubectl")
+    release.stops(UNCHECKED, "expected Helm in PATH", "version", f"PATH={tools}")
+
+
+def test_a_daemonset_whose_pods_are_not_counted_is_refused():
+    release = Release(3)
+    cluster.stop_part("controllers")
+    kubectl("patch daemonset node --namespace=storage --patch 'spec: {minReadySeconds: 1}'")
+    release.stops(UNCHECKED, "has not yet counted the pods", UPGRADE)
+    cluster.start_part("controllers")
+    kubectl("delete daemonset node --namespace=storage --cascade=orphan --timeout=90s")
+    release.stops(UNCHECKED, "cannot find DaemonSet storage/node", f"{UPGRADE} {NEW_POD}")
+
+
+@pytest.mark.parametrize("command", [UPGRADE, ROLLBACK], ids=["upgrade", "rollback"])
+def test_any_failed_call_stops_the_script(command):
+    release = Release(3)
+    for name in ("helm", "kubectl"):
+        release.write(f"faulty/{name}", FAULTY_TOOL).chmod(0o755)
+    (release.directory / "tmp").mkdir()
+    prefix = f"rm -f calls; TMPDIR=$PWD/tmp PATH={release.directory}/faulty:$PATH"
+    release.accepts(command, prefix)
+    *checks, last = (release.directory / "calls").read_text().splitlines()
+    assert last == f"helm {command}" and any("--dry-run=server" in call for call in checks)
+    for number in range(1, len(checks) + 1):
+        release.stops(UNCHECKED, "", command, f"{prefix} FAILING_CALL={number}")
+    # The manifests can have Secrets.
+    assert not list((release.directory / "tmp").iterdir())
+
+
+def node_pods():
+    """Returns the UIDs of the node pods that stay, once Kubernetes has acted on the DaemonSet."""
+
+    def is_observed():
+        found = api(DAEMONSET)
+        return found["status"]["observedGeneration"] == found["metadata"]["generation"]
+
+    until("Kubernetes has seen the DaemonSet", is_observed, 60)
+    return [pod["metadata"]["uid"] for pod in pods("node") if "deletionTimestamp" not in pod["metadata"]]
+
+
+def last_revision():
+    """Returns the newest revision of the release, or 0."""
+    secrets = api("/api/v1/secrets?labelSelector=owner=helm")["items"]
+    return max((int(secret["metadata"]["labels"]["version"]) for secret in secrets), default=0)
