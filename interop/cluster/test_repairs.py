@@ -1,18 +1,24 @@
 """The repairs of docs/guides/troubleshooting.md for a PVC that is being deleted or Lost."""
 
 import json
+import re
 import subprocess
+from functools import partial
 
 import pytest
 
 from harness import cluster
 from harness.cluster import WORK, api, kubectl, until
-from harness.objects import VOLUMES, get, volume_of
+from harness.objects import CLAIMS, VOLUMES, get, volume_of
 from harness.pages import ROOT, blocks
 from harness.workloads import create, execute, start_pod, wait_until_ready
 
-RETAIN, RESERVE = "Troubleshooting", "Recreate a PVC that is being deleted"
-RECREATE = "Recreate the PV of a Lost PVC"
+PAGE = ROOT / "docs/guides/troubleshooting.md"
+[RETAIN] = blocks(PAGE, "bash", "Troubleshooting")
+RESERVE, CREATE, CHECK = blocks(PAGE, "bash", "Recreate a PVC that is being deleted")
+[RECREATE] = blocks(PAGE, "bash", "Recreate the PV of a Lost PVC")
+[EXPORT] = re.findall("`(kubectl get pvc .*?)`", PAGE.read_text())
+SUCCESS = "the PVC has its old disk"
 
 
 @pytest.fixture
@@ -26,23 +32,71 @@ def pv(loop_driver, afterwards):
     return name
 
 
-@pytest.mark.parametrize("deletes_pv", [False, True])
-def test_a_terminating_pvc_is_recreated_with_its_disk(pv, deletes_pv):
+@pytest.mark.parametrize(("deletes_pv", "shell"), [(False, "bash"), (True, "zsh")])
+def test_a_terminating_pvc_is_recreated_from_its_export_with_its_disk(pv, deletes_pv, shell):
+    step = partial(follow, variables=f"PV={pv}", shell=shell)
     kubectl("delete --wait=false pvc/data" + f" pv/{pv}" * deletes_pv)
-    assert "not found" in follow(RETAIN, "NAMESPACE=other", succeeds=False)
+    assert "not found" in step(RETAIN, variables="NAMESPACE=other", succeeds=False)
     for _ in range(2):
-        assert f"retained: {pv} of default/data" in follow(RETAIN)
-    assert "got Bound" in follow(RESERVE, f"PV={pv}", succeeds=False)
+        assert f"retained: {pv} of default/data" in step(RETAIN)
+    step(EXPORT)
+    assert "got Bound" in step(RESERVE, succeeds=False)
+    assert "already exists" in step(CREATE, succeeds=False)
+    assert SUCCESS not in step(CHECK, succeeds=False)
     kubectl("delete pod data --timeout=60s")
     if deletes_pv:
         until("the PV is gone", lambda: not api(VOLUMES)["items"], 60)
         kubectl(f"create -f {WORK}/{pv}.retained.yaml")
-    until("the PV is released", lambda: api(f"{VOLUMES}/{pv}")["status"]["phase"] == "Released", 60)
+    wait_for_release(pv)
+    for _ in range(2):
+        step(RESERVE)
+    assert "PV: parameter" in step(CREATE, variables="", succeeds=False)
+    step(CREATE)
+    assert SUCCESS in step(CHECK)
+    assert "got Bound" in step(RESERVE, succeeds=False)
+    expect_old_data()
+
+
+def test_a_pvc_whose_manifest_requests_more_than_the_pv_has_gets_its_disk(pv):
+    delete_pvc(pv)
+    spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": "loop"}
+    spec["resources"] = {"requests": {"storage": "32Mi"}}
+    manifest = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": spec}
+    (WORK / "pvc.yaml").write_text(json.dumps(manifest))
+    finish_repair(pv)
+
+
+def test_a_pvc_whose_owner_was_deleted_is_recreated_without_that_owner(pv):
+    owner = api("/api/v1/namespaces/default/configmaps", {"metadata": {"name": "owner"}})
+    reference = {"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner["metadata"]["uid"]}
+    kubectl(f"patch pvc data --patch '{json.dumps({'metadata': {'ownerReferences': [reference]}})}'")
+    kubectl("delete configmap owner")
+    delete_pvc(pv)
+    finish_repair(pv)
+    assert "ownerReferences" not in get("data")["metadata"]
+
+
+@pytest.mark.parametrize("mistake", ["too early", "too large", "applied export"])
+def test_the_check_notices_a_pvc_without_its_old_disk_and_the_remedy_works(pv, mistake):
+    delete_pvc(pv)
+    if mistake != "too early":
+        follow(RESERVE, f"PV={pv}")
+    if mistake == "applied export":
+        kubectl(f"create -f {WORK}/pvc.yaml")
+        until("the PVC is Lost", lambda: get("data")["status"]["phase"] == "Lost", 60)
+    else:
+        create("data", "loop", "32Mi" if mistake == "too large" else "16Mi")
+        wait_until_ready("data")
+        kubectl("delete pod data --timeout=60s")
     follow(RESERVE, f"PV={pv}")
-    create("data", "loop", "16Mi")
-    wait_until_ready("data")
-    assert "got Bound" in follow(RESERVE, f"PV={pv}", succeeds=False)
-    assert execute("data", "cat /data/file") == "monday\n"
+    assert "already exists" in follow(CREATE, f"PV={pv}", succeeds=False)
+    assert SUCCESS not in follow(CHECK, f"PV={pv}", succeeds=False)
+
+    wrong_pv = get("data")["spec"]["volumeName"]
+    follow(RETAIN)
+    kubectl("delete pvc data --timeout=60s")
+    finish_repair(pv)
+    kubectl(f"patch pv {wrong_pv} --patch 'spec: {{persistentVolumeReclaimPolicy: Delete}}'")
 
 
 def test_a_lost_pvc_gets_its_disk_from_an_outdated_manifest(pv):
@@ -61,17 +115,40 @@ def test_a_lost_pvc_gets_its_disk_from_an_outdated_manifest(pv):
     follow(RECREATE)
     until("the PVC is Bound", lambda: get("data")["status"]["phase"] == "Bound", 60)
     assert "got Bound" in follow(RECREATE, succeeds=False)
+    expect_old_data()
+
+
+def delete_pvc(pv):
+    """Deletes the PVC, and follows the first two steps of its repair."""
+    kubectl("delete --wait=false pvc/data")
+    follow(RETAIN)
+    follow(EXPORT)
+    kubectl("delete pod data --timeout=60s")
+    wait_for_release(pv)
+
+
+def wait_for_release(pv):
+    until("the PVC is gone", lambda: not api(CLAIMS)["items"], 60)
+    until("the PV is released", lambda: api(f"{VOLUMES}/{pv}")["status"]["phase"] == "Released", 60)
+
+
+def finish_repair(pv):
+    assert SUCCESS in follow(RESERVE + CREATE + CHECK, f"PV={pv}")
+    expect_old_data()
+
+
+def expect_old_data():
     start_pod("data")
     wait_until_ready("data")
     assert execute("data", "cat /data/file") == "monday\n"
 
 
-def follow(heading, variables="", succeeds=True):
-    """Runs the blocks below a heading, which the Chinese page has too. Returns all that they print."""
-    steps = blocks(ROOT / "docs/guides/troubleshooting.md", "bash", heading)
-    assert steps and set(steps) <= set(blocks(ROOT / "docs/zh-CN/troubleshooting.md", "bash"))
+def follow(commands, variables="", succeeds=True, shell="bash"):
+    """Runs commands of the page, which the Chinese page has too. Returns all that they print."""
+    chinese = (ROOT / "docs/zh-CN/troubleshooting.md").read_text()
+    assert all(line in chinese for line in commands.splitlines())
     tool = f'kubectl() {{ {" ".join(map(str, cluster.KUBECTL))} "$@"; }}'
-    script = "\n".join(["exec 2>&1", tool, "NAMESPACE=default PVC=data", variables, *steps])
-    ended = subprocess.run(["bash", "-c", script], cwd=WORK, stdout=subprocess.PIPE, text=True, check=False)
+    script = f"exec 2>&1\n{tool}\nNAMESPACE=default PVC=data\n{variables}\n{commands}"
+    ended = subprocess.run([shell, "-c", script], cwd=WORK, stdout=subprocess.PIPE, text=True, check=False)
     assert (ended.returncode == 0) == succeeds, ended.stdout
     return ended.stdout
