@@ -1,4 +1,4 @@
-"""Fails each program that deploy/loop-disk runs, in turn. These tests need no driver, so their images are text files."""
+"""Fails each program that deploy/loop-disk runs, in turn. No driver runs, so the images are text files."""
 
 import os
 import re
@@ -18,6 +18,8 @@ TOOLS = re.findall(r"\w+", re.findall("for tool in (chmod.*?);", manual.SCRIPT.r
 # The other tools leave the files and mounts as they are.
 WRITERS = {"cp", "ln", "mkdir", "mount", "mv", "rm", "rmdir", "umount"}
 CALLS, FUNCTIONS = Path("/run/calls"), Path("/run/functions")
+SCENARIOS = pytest.mark.parametrize("name", ["replace a disk", "replace a directory", "restore", "remove"])
+STEPS = pytest.mark.parametrize("step", ["begin", "undo", "finish"])
 
 
 class Scenario:
@@ -83,18 +85,18 @@ class Scenario:
             os.close(device)
 
     def run(self, step, functions=""):
-        """Runs a step with these shell functions, and returns how it has ended."""
+        """Runs a step with these shell functions, and returns how it has ended. Mounts the old disk if told to."""
         CALLS.write_text("")
         FUNCTIONS.write_text(functions)
         with self.pod(step):
-            return attempt(*self.commands[step], BASH_ENV=FUNCTIONS)
+            ended = attempt(*self.commands[step], BASH_ENV=FUNCTIONS)
+        if "the old disk" not in ended.stderr:
+            return ended
+        self.mount_old_disk()
+        return attempt(*self.commands[step], BASH_ENV=FUNCTIONS)
 
     def complete(self, step):
-        """Runs a step, and does what its error advises."""
         ended = self.run(step)
-        if "the old disk" in ended.stderr:
-            self.mount_old_disk()
-            ended = self.run(step)
         # The interruption can come before the first state is recorded, or after the last one is deleted.
         assert not ended.returncode or (step != "begin" and "nothing to" in ended.stderr), ended
         self.check(step)
@@ -119,8 +121,9 @@ class Scenario:
         assert {file.read_text() for file in files if file.is_file()} >= set(FILES.values())
 
     def fingerprint(self):
-        files = [os.readlink(file) if file.is_symlink() else file for file in sorted(ROOT.rglob("*"))]
-        return files, linux.mounts_below(ROOT), os.statvfs(POOL).f_flag
+        """Returns a value that changes when a step has made progress."""
+        files = sorted(file for file in ROOT.rglob("*") if file.name != "attempt")
+        return [file.readlink() if file.is_symlink() else file for file in files], linux.mounts_below(ROOT)
 
 
 def failing(tool, number):
@@ -135,31 +138,57 @@ def calls_of(scenario, step):
     functions = [f'{tool}() {{ echo {tool} >>{CALLS}; command {tool} "$@"; }}' for tool in TOOLS]
     scenario.prepare(step)
     ended = scenario.run(step, "\n".join([f"PATH={ROOT}/bin", *functions]))
-    assert not ended.stderr or "the old disk" in ended.stderr, ended
+    assert not ended.stderr, ended
     counts = Counter(CALLS.read_text().split())
     return [(tool, number + 1) for tool, count in counts.items() for number in range(count)]
 
 
-@pytest.mark.parametrize("step", ["begin", "undo", "finish"])
-@pytest.mark.parametrize("name", ["replace a disk", "replace a directory", "restore", "remove"])
-def test_a_step_notices_each_failure_and_can_be_continued_or_undone(node, name, step):
-    scenario = Scenario(node, name)
-    calls, untouched = calls_of(scenario, step), None
-    assert len(calls) > 10
+def fail_in_turn(scenario, step, tools):
+    """Runs a step once for each of its calls of these tools, makes that call fail, and yields after each run."""
+    calls, untouched = [call for call in calls_of(scenario, step) if call[0] in tools], None
+    assert calls
     for tool, number in calls:
-        ways = ["power cut"] if tool == "sync" else ["again"] if tool in WRITERS else ["stop"]
-        if step == "begin" and tool in WRITERS:
-            ways.append("undo")
-        for way in ways:
-            print(f"call {number} of {tool} fails, then: {way}")
-            if scenario.fingerprint() != untouched:
-                scenario.prepare(step)
-                untouched = scenario.fingerprint()
-            ended = scenario.run(step, failing(tool, number))
-            assert len(CALLS.read_text()) >= number and ended.returncode and ended.stderr, ended
-            if step != "finish":
-                scenario.check_originals()
-            if way == "power cut":
-                scenario.cut_power()
-            if way != "stop":
-                scenario.complete("undo" if way == "undo" else step)
+        print(f"call {number} of {tool} fails")
+        if scenario.fingerprint() != untouched:
+            scenario.prepare(step)
+            untouched = scenario.fingerprint()
+        ended = scenario.run(step, failing(tool, number))
+        assert len(CALLS.read_text()) >= number and ended.returncode and ended.stderr, ended
+        if step != "finish":
+            scenario.check_originals()
+        yield
+
+
+@STEPS
+@SCENARIOS
+def test_a_step_continues_after_each_failed_change(node, name, step):
+    scenario = Scenario(node, name)
+    for _ in fail_in_turn(scenario, step, WRITERS):
+        scenario.complete(step)
+
+
+@STEPS
+@SCENARIOS
+def test_a_step_continues_after_a_power_cut_before_each_sync(node, name, step):
+    scenario = Scenario(node, name)
+    for _ in fail_in_turn(scenario, step, {"sync"}):
+        scenario.cut_power()
+        scenario.complete(step)
+
+
+@SCENARIOS
+def test_a_procedure_can_be_undone_after_each_failed_change(node, name):
+    scenario = Scenario(node, name)
+    for _ in fail_in_turn(scenario, "begin", WRITERS):
+        scenario.complete("undo")
+
+
+@STEPS
+@pytest.mark.parametrize("name", ["replace", "restore", "remove"])
+def test_a_step_fails_if_any_other_tool_fails(node, name, step):
+    if name == "replace":
+        # This variant of the step makes all checks of the other variant too.
+        name = "replace a directory" if step == "finish" else "replace a disk"
+    scenario = Scenario(node, name)
+    list(fail_in_turn(scenario, step, set(TOOLS) - WRITERS - {"sync"}))
+    scenario.complete(step)

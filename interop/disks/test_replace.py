@@ -3,7 +3,6 @@
 import os
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -166,6 +165,9 @@ def test_the_command_keeps_the_newer_images_after_a_reboot_without_the_new_disk(
         (POOL / "notes").write_text("newer")
         refuses("both disks have changed.*notes", *REPLACE)
         new.mount(POOL)
+    else:
+        with (POOL / "generation").open("a"):
+            refuses("a program writes", *REPLACE)
     assert "copying" not in loop_disk(*REPLACE)
     node.restart()
     assert node.read(volume) == "tuesday"
@@ -282,8 +284,8 @@ def test_a_failed_swap_can_be_undone(node, value, kind):
     refuses("has failed", *REPLACE, PATH=failing_bind())
     refuses("is incomplete", *FINISH)
     if kind == "disk":
-        refuses("the old disk .* is not mounted", *UNDO)
-        old.mount(POOL)
+        refuses("the old disk .* is not mounted.*-o ro", *UNDO)
+        linux.run("mount", "-o", "ro", old.device, POOL)
     else:
         assert node.refusal(volume), "a pod runs from the old images"
     loop_disk(*UNDO)
@@ -331,9 +333,8 @@ def test_a_disk_that_is_mounted_read_only_is_replaced_and_stays_read_only(node):
 
 
 def test_a_disk_that_rejects_writes_after_an_error_is_replaced(node):
-    old, _, volume = start(node)
-    linux.run("mount", "-o", "remount,errors=remount-ro", POOL)
-    Path("/sys/fs/ext4", old.device.name, "trigger_fs_error").write_text("test")
+    _, _, volume = start(node)
+    linux.run("mount", "-o", "remount,abort", POOL)
     # On some kernels, mount prints an error.
     ended = manual.attempt(*REPLACE)
     assert ended.returncode == 0, ended
