@@ -18,6 +18,7 @@ PAGE = ROOT / "docs/guides/troubleshooting.md"
 RESERVE, CREATE, CHECK = blocks(PAGE, "bash", "Recreate a PVC that is being deleted")
 [RECREATE] = blocks(PAGE, "bash", "Recreate the PV of a Lost PVC")
 [EXPORT] = re.findall("`(kubectl get pvc .*?)`", PAGE.read_text())
+[RESTORE] = re.findall("`(kubectl create -f .*?)`", PAGE.read_text())
 SUCCESS = "the PVC has its old disk"
 
 
@@ -34,7 +35,9 @@ def pv(loop_driver, afterwards):
 
 @pytest.mark.parametrize(("deletes_pv", "shell"), [(False, "bash"), (True, "zsh")])
 def test_a_terminating_pvc_is_recreated_from_its_export_with_its_disk(pv, deletes_pv, shell):
-    step = partial(follow, variables=f"PV={pv}", shell=shell)
+    step = partial(follow, variables=f"OLD_PV={pv}", shell=shell)
+    if deletes_pv:
+        kubectl(f"patch pv {pv} --patch 'metadata: {{finalizers: [example.org/attacher]}}'")
     kubectl("delete --wait=false pvc/data" + f" pv/{pv}" * deletes_pv)
     assert "not found" in step(RETAIN, variables="NAMESPACE=other", succeeds=False)
     for _ in range(2):
@@ -45,12 +48,16 @@ def test_a_terminating_pvc_is_recreated_from_its_export_with_its_disk(pv, delete
     assert SUCCESS not in step(CHECK, succeeds=False)
     kubectl("delete pod data --timeout=60s")
     if deletes_pv:
+        wait_for_release(pv)
+        assert "expected Released Retain" in step(RESERVE, succeeds=False)
+        remove_finalizer(pv)
         until("the PV is gone", lambda: not api(VOLUMES)["items"], 60)
-        kubectl(f"create -f {WORK}/{pv}.retained.yaml")
+        step(RESTORE)
+        remove_finalizer(pv)
     wait_for_release(pv)
     for _ in range(2):
         step(RESERVE)
-    assert "PV: parameter" in step(CREATE, variables="", succeeds=False)
+    assert "OLD_PV: parameter" in step(CREATE, variables="", succeeds=False)
     step(CREATE)
     assert SUCCESS in step(CHECK)
     assert "got Bound" in step(RESERVE, succeeds=False)
@@ -80,7 +87,7 @@ def test_a_pvc_whose_owner_was_deleted_is_recreated_without_that_owner(pv):
 def test_the_check_notices_a_pvc_without_its_old_disk_and_the_remedy_works(pv, mistake):
     delete_pvc(pv)
     if mistake != "too early":
-        follow(RESERVE, f"PV={pv}")
+        follow(RESERVE, f"OLD_PV={pv}")
     if mistake == "applied export":
         kubectl(f"create -f {WORK}/pvc.yaml")
         until("the PVC is Lost", lambda: get("data")["status"]["phase"] == "Lost", 60)
@@ -88,14 +95,16 @@ def test_the_check_notices_a_pvc_without_its_old_disk_and_the_remedy_works(pv, m
         create("data", "loop", "32Mi" if mistake == "too large" else "16Mi")
         wait_until_ready("data")
         kubectl("delete pod data --timeout=60s")
-    follow(RESERVE, f"PV={pv}")
-    assert "already exists" in follow(CREATE, f"PV={pv}", succeeds=False)
-    assert SUCCESS not in follow(CHECK, f"PV={pv}", succeeds=False)
+    follow(RESERVE, f"OLD_PV={pv}")
+    assert "already exists" in follow(CREATE, f"OLD_PV={pv}", succeeds=False)
+    assert SUCCESS not in follow(CHECK, f"OLD_PV={pv}", succeeds=False)
 
     wrong_pv = get("data")["spec"]["volumeName"]
-    follow(RETAIN)
-    kubectl("delete pvc data --timeout=60s")
-    finish_repair(pv)
+    # In one shell, where the first block sets its own variables.
+    released = "kubectl wait pv $PV --for 'jsonpath={.status.phase}=Released'" if wrong_pv != pv else ""
+    remedy = f"{RETAIN}kubectl delete pvc data; {released}\n{RESERVE}{CREATE}{CHECK}"
+    assert SUCCESS in follow(remedy, f"OLD_PV={pv}")
+    expect_old_data()
     kubectl(f"patch pv {wrong_pv} --patch 'spec: {{persistentVolumeReclaimPolicy: Delete}}'")
 
 
@@ -127,13 +136,17 @@ def delete_pvc(pv):
     wait_for_release(pv)
 
 
+def remove_finalizer(pv):
+    kubectl(f"patch pv {pv} --patch 'metadata: {{$deleteFromPrimitiveList/finalizers: [example.org/attacher]}}'")
+
+
 def wait_for_release(pv):
     until("the PVC is gone", lambda: not api(CLAIMS)["items"], 60)
     until("the PV is released", lambda: api(f"{VOLUMES}/{pv}")["status"]["phase"] == "Released", 60)
 
 
 def finish_repair(pv):
-    assert SUCCESS in follow(RESERVE + CREATE + CHECK, f"PV={pv}")
+    assert SUCCESS in follow(RESERVE + CREATE + CHECK, f"OLD_PV={pv}")
     expect_old_data()
 
 
@@ -145,8 +158,7 @@ def expect_old_data():
 
 def follow(commands, variables="", succeeds=True, shell="bash"):
     """Runs commands of the page, which the Chinese page has too. Returns all that they print."""
-    chinese = (ROOT / "docs/zh-CN/troubleshooting.md").read_text()
-    assert all(line in chinese for line in commands.splitlines())
+    assert blocks(PAGE, "bash") == blocks(ROOT / "docs/zh-CN/troubleshooting.md", "bash")
     tool = f'kubectl() {{ {" ".join(map(str, cluster.KUBECTL))} "$@"; }}'
     script = f"exec 2>&1\n{tool}\nNAMESPACE=default PVC=data\n{variables}\n{commands}"
     ended = subprocess.run([shell, "-c", script], cwd=WORK, stdout=subprocess.PIPE, text=True, check=False)

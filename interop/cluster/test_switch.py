@@ -183,6 +183,7 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
     [pull] = re.findall("`(helm pull .*?)`", PAGE.read_text())
     user.run(f"{pull}; sed --in-place s/RollingUpdate/OnDelete/ scripted/templates/driver.yaml")
     user.environment["CHART"] = "./scripted"
+    user.run("./helm-keep-mounts upgrade $RELEASE $CHART -n $NAMESPACE --reuse-values")
     user.follow(upgrade, nodes)
     expect_same_pod("OnDelete", True)
     assert "leaderElection: false" in user.run("helm get values $RELEASE -n $NAMESPACE")
@@ -192,9 +193,11 @@ def test_the_fuse_steps_keep_the_node_pod_of_a_chart_with_rolling_update(install
     assert "may be outdated" in user.follow(upgrade, nodes, fails=True)
     assert "choose a revision that has the update strategy OnDelete" in user.follow(rollback, fails=True)
     expect_same_pod("OnDelete", True)
-    user.run("./helm-keep-mounts upgrade $RELEASE ./scripted -n $NAMESPACE --reuse-values")
+    user.environment["REVISION"] = "4"
+    user.follow(rollback)
     expect_same_pod("OnDelete", False)
     # The pod matches the first revision again.
+    user.environment["REVISION"] = "1"
     for _ in range(2):
         user.follow(rollback)
     expect_controllers(False, "restored")

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from itertools import count
 from pathlib import Path
 from tempfile import mkdtemp
 
@@ -136,6 +137,14 @@ def test_changes_by_hand_stop_only_an_upgrade_that_would_undo_them(helm):
         release.stops(AT_RISK, f"{CHANGED}, because the DaemonSet in the cluster differs", command)
 
 
+def test_force_conflicts_does_not_remove_a_node_selector_that_was_added_by_hand():
+    release = Release(4, "--set pod.nodeSelector.'kubernetes\\.io/os'=linux")
+    patch = f"spec: {{template: {{spec: {{nodeSelector: {{kubernetes.io/hostname: {NODE}}}}}}}}}"
+    kubectl(f"patch daemonset node --namespace=storage --patch '{patch}'")
+    kubectl("rollout status daemonset/node --namespace=storage --timeout=60s")
+    release.stops(AT_RISK, MOVED, f"{UPGRADE} --force-conflicts")
+
+
 def test_a_toleration_that_was_added_by_hand_is_kept_despite_on_delete():
     flags = f"{ON_DELETE} --set 'pod.tolerations[0].key=storage'"
     release = Release(3, flags)
@@ -152,7 +161,7 @@ def test_a_failed_revision_does_not_hide_the_deployed_revision(helm):
     rejected = f"{UPGRADE} --set strategy=Unknown"
     release.stops(UNCHECKED, "Unknown", rejected)
     release.user.run(f"helm {rejected}", fails=True)
-    release.stops(AT_RISK, CHANGED, UPGRADE)
+    release.stops(AT_RISK, CHANGED, f"{UPGRADE} --reset-values")
 
 
 def test_a_field_that_a_failed_revision_has_added_is_not_removed():
@@ -189,8 +198,12 @@ def test_a_pod_on_a_tainted_node_is_protected(afterwards):
     release = Release(3)
     kubectl(f"taint node {NODE} storage:NoSchedule")
     afterwards.callback(kubectl, f"taint node {NODE} storage-")
+    # Kubernetes counts the pods again when the DaemonSet changes.
+    changes = (f"patch daemonset node -n storage -p 'spec: {{minReadySeconds: {number}}}'" for number in count(1))
+    until("the pod is misscheduled", lambda: kubectl(next(changes)) and api(DAEMONSET)["status"]["numberMisscheduled"])
+    node_pods()
+    release.accepts(UPGRADE)
     release.accepts(f"{UPGRADE} {NEW_POD} {ON_DELETE}")
-    until("the pod is misscheduled", lambda: api(DAEMONSET)["status"]["numberMisscheduled"], 60)
     release.stops(AT_RISK, "may be outdated", f"{UPGRADE} {NEW_POD}")
 
 
@@ -301,9 +314,10 @@ def test_a_daemonset_whose_pods_are_not_counted_is_refused():
     release.stops(UNCHECKED, "cannot find DaemonSet storage/node", f"{UPGRADE} {NEW_POD}")
 
 
-@pytest.mark.parametrize("command", [UPGRADE, ROLLBACK], ids=["upgrade", "rollback"])
-def test_any_failed_call_stops_the_script(command):
-    release = Release(3)
+@pytest.mark.parametrize("words", ["upgrade acme ./chart", "rollback acme 1"])
+def test_any_failed_call_stops_the_script(words):
+    # In this spelling, the namespace would be right even without Helm's list of flags.
+    release, command = Release(3), f"{words} --namespace=storage"
     for name in ("helm", "kubectl"):
         release.write(f"faulty/{name}", FAULTY_TOOL).chmod(0o755)
     (release.directory / "tmp").mkdir()

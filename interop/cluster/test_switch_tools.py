@@ -28,6 +28,16 @@ def test_helm_upgrade_without_the_post_renderer_after_a_failed_switch(afterwards
     expect_controllers(False, "restored")
 
 
+def test_helm_upgrade_without_the_post_renderer_after_a_failed_switch_was_repeated(afterwards):
+    user = User(3)
+    user.install(afterwards)
+    user.follow("helm upgrade", "--wait --timeout=1s", fails=True)
+    user.follow("helm upgrade")
+    user.run("helm upgrade $RELEASE $CHART -n $NAMESPACE --reuse-values")
+    assert not [container for container in template()["containers"] if "command" in container]
+    expect_controllers(False, "restored")
+
+
 def test_kubectl_apply_of_an_exported_workload(afterwards):
     user = User(3)
     user.install(afterwards)
