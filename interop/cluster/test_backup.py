@@ -1,34 +1,42 @@
-"""The steps of docs/guides/loop-backup.md: a backup over SSH, its restore, and a move from local-path-provisioner.
+"""`loop-volume backup` and `restore` with a real SSH server, and their commands in docs/guides/loop-backup.md."""
 
-The steps also run twice, with a truncated archive, a new volume that is too small, and failed requests.
-"""
-
+import json
 import os
 import re
+import shlex
 import shutil
-import subprocess
-from pathlib import Path
-from tempfile import mkdtemp
 
 import pytest
 
-from harness import cluster
-from harness.cluster import ADDRESS, LOCAL_PATH, WORK, api, kubectl, shell, until
-from harness.local_path import local_path_manifest
-from harness.objects import VOLUMES, get, volume_of
-from harness.pages import ROOT, blocks
+from harness import cluster, loop
+from harness.cluster import ADDRESS, DATA, NODE, api, kubectl, shell, until
+from harness.loop_volume import (
+    DESCRIBE,
+    FILL,
+    IMAGE,
+    PAGE,
+    SSH_CONFIG,
+    Operator,
+    add_class,
+    create_data,
+    objects,
+    policies,
+    printed,
+    set_policy,
+    start_application,
+    stop_application,
+)
+from harness.objects import CONTENTS, PODS, get, volume_of
+from harness.pages import blocks
 from harness.workloads import COUNT, count, create, execute, start_pod, wait_until_ready
 
-pytestmark = [pytest.mark.usefixtures("loop_driver", "tar_image"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.usefixtures("loop_driver", "ssh_server"), pytest.mark.timeout(900)]
 
-PAGE = ROOT / "docs/guides/loop-backup.md"
-NAMES, FUNCTIONS, *STEPS = blocks(PAGE, "bash")
-DESTINATION, BACK_UP, CLEAN_UP, RESTORE_SIZE, RESTORE, DELETE_UNUSED, *STEPS = STEPS
-MOVE_SIZE, SAVE, REPLACE, COPY, DELETE_OLD, GO_BACK = STEPS
-
-# The other machine is a user that only the SSH server knows. The cluster has its own /run.
-SERVER = Path("/run/backup-server")
+# The other machine is a user that only the SSH server knows.
+SERVER = SSH_CONFIG.parent
 HOME = SERVER / "home"
+ARCHIVES = HOME / "backups"
+REMOTE = "archive@backup.example.org"
 USERS = f"sshd:*:64998:64998::/run/sshd:/bin/false\narchive:*:64999:64999::{HOME}:/bin/sh\n"
 SERVER_CONFIG = f"""\
 ListenAddress {ADDRESS}:2222
@@ -45,29 +53,23 @@ Port 2222
 IdentityFile {SERVER}/user
 HostKeyAlias server
 UserKnownHostsFile {SERVER}/known_hosts
-BatchMode yes
 """
 
-FILL = """cd /data; mkdir -p files/empty 'files/a b/lost+found'; cd files
-head -c 20000000 /dev/urandom >large; echo secret >'a b/.private'; truncate -s 2G sparse
-ln large hard; ln -s missing link; mkfifo pipe; chown -R 1234:5678 'a b'; chmod 600 'a b/.private'; chmod 2750 'a b'"""
-DESCRIBE = """cd /data/files; find . | sort | while read -r name; do stat -c '%N %F %u:%g %a %Y' "$name"; done
-stat -c '%n %s %h' large sparse; md5sum large 'a b/.private'"""
-# Fails one request to the API server per shell: the first that is not yet listed in the file $FAILED.
-FAIL_A_REQUEST = """eval "real_$(declare -f kubectl)"
-kubectl() {
-  local request="${FUNCNAME[*]} ${BASH_LINENO[*]}"
-  if [[ $* = *--local* || -e $FAILED.$$ ]] || grep -sqxF "$request" "$FAILED"; then real_kubectl "$@"; return; fi
-  echo "$request" | tee "$FAILED.$$" >>"$FAILED"
-  echo "connection lost: $*" >&2
-  return 1
-}"""
+BACK_UP = f"backup default/data {REMOTE}:backups"
+RESTORE = f"restore default/data {REMOTE}:backups/old.tar.gz --size=16Mi"
+ONLY_THE_PVC = ["persistentvolumeclaim/data"]
+RETAINED_SNAPSHOTS = f"""\
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata: {{name: retained}}
+driver: {loop.NAME}
+deletionPolicy: Retain
+"""
 
 
 @pytest.fixture
-def tar_image():
-    programs = ["sleep", "bash", "tar", "gzip", "sync", "sh", "ls"]
-    cluster.import_image("docker.io/library/debian:bookworm-slim", programs)
+def operator():
+    return Operator()
 
 
 @pytest.fixture
@@ -76,210 +78,273 @@ def ssh_server(afterwards):
     assert sshd, "this test needs the package openssh-server"
     shell(f"mkdir -p /run/sshd {HOME}; mount -t tmpfs -o uid=64999,mode=700,size=64M tmpfs {HOME}")
     afterwards.callback(shell, f"umount {HOME}; rm -r {SERVER}")
+    shell(f"install -d -o 64999 {ARCHIVES}")
     shell(f"for key in host user; do ssh-keygen -q -t ed25519 -N '' -f {SERVER}/$key; done")
     known = f"server {(SERVER / 'host.pub').read_text()}"
     for name, text in {"passwd": USERS, "server": SERVER_CONFIG, "client": CLIENT_CONFIG, "known_hosts": known}.items():
         (SERVER / name).write_text(text)
     script = f"mount --bind {SERVER}/passwd /etc/passwd; exec {sshd} -D -e -f {SERVER}/server"
-    afterwards.callback(cluster.terminate, cluster.run("unshare", "--mount", "sh", "-ec", script, log="sshd"))
-    login = ["ssh", "-n", "-F", SERVER / "client", "archive@server", "pwd"]
+    server = cluster.run("unshare", "--mount", "sh", "-ec", script, log="sshd")
+    afterwards.callback(cluster.terminate, server)
+    login = ["ssh", "-n", "-F", SSH_CONFIG, "-o", "BatchMode=yes", REMOTE, "pwd"]
     until("the SSH server", lambda: cluster.output(login, check=False).strip() == str(HOME))
+    return server
 
 
 @pytest.fixture
-def local_path(afterwards):
-    manifest = local_path_manifest()
-    cluster.import_images(manifest)
-    kubectl("apply -f -", input=manifest)
-    afterwards.callback(kubectl, "delete -f - --timeout=120s", input=manifest)
-    kubectl("rollout status deployment/local-path-provisioner --namespace=local-path-storage --timeout=60s")
+def old_archive(tmp_path):
+    """An archive as the manual made it before the script existed. Its /file has the text `sunday`."""
+    (tmp_path / "file").write_text("sunday\n")
+    flags = "--numeric-owner --xattrs '--xattrs-include=*' --acls --sparse --anchored --exclude=./lost+found"
+    shell(f"tar {flags} --directory {tmp_path} --create --gzip . >{ARCHIVES}/old.tar.gz")
+    return ARCHIVES / "old.tar.gz"
 
 
-def test_backup_of_a_running_pod_is_restored(ssh_server):
+def test_the_page_has_only_a_few_commands():
+    lines = "".join(blocks(PAGE, "bash")).splitlines()
+    assert len(lines) <= 15 and not any("()" in line for line in lines)
+
+
+def test_backup_of_a_running_pod_is_restored(operator):
     create("data", "loop", "100Mi", COUNT)
     wait_until_ready("data")
     execute("data", FILL)
     files, written = execute("data", DESCRIBE), count("data")
-    shell(f"mount -o remount,size=1M {HOME}")
-    assert "verified" not in follow(DESTINATION, BACK_UP, succeeds=False)
-    [partial] = HOME.iterdir()
-    assert partial.suffix == ".partial"
-    partial.unlink()
-    shell(f"mount -o remount,size=64M {HOME}")
-
-    assert "already exists" in follow(DESTINATION, BACK_UP, succeeds=False)
-    # The pod writes a file between the snapshot and the transfer.
-    late_write = BACK_UP.replace("start_pod", "k exec data -- sh -c 'echo later >/data/files/later' && start_pod")
-    assert "verified" in follow(CLEAN_UP, DESTINATION, late_write, CLEAN_UP)
-    [archive] = HOME.iterdir()
+    with operator.before("--create", "real exec data -- sh -c 'echo later >/data/files/later'"):
+        output = operator.shell(printed("Back up a volume"))
+    [archive] = ARCHIVES.iterdir()
+    assert output.endswith(f"verified: {REMOTE}:backups/{archive.name}\n")
     assert archive.stat().st_mode & 0o777 == 0o600
-    assert kubectl("get pod,pvc,volumesnapshot -o name").split() == ["pod/data", "persistentvolumeclaim/data"]
+    assert objects() == ["pod/data", *ONLY_THE_PVC]
     assert count("data") > written
 
-    assert "already exists" in follow(DESTINATION, f"FILE={archive.name}", BACK_UP, succeeds=False)
+    restore = printed("Restore a volume").strip()
+    [name] = re.findall(r"default-data-[-\d]+\.tar\.gz", restore)
+    assert re.sub(r"\d", "0", name) == re.sub(r"\d", "0", archive.name)
+    archive.rename(ARCHIVES / name)
+    assert "already exists" in operator.shell(restore, 1)
+    assert "these pods use default/data: data" in operator.shell(f"{restore} --replace", 1)
+    stop_application()
+    kubectl("label pvc data app=shop")
+    before = policies()
+    assert "a larger --size" in operator.shell(f"{restore} --replace --size=16Mi", 1)
+    assert policies() == before and objects() == ONLY_THE_PVC
+    assert "no volume that is set aside" in operator.run("finish default/data", 1)
 
-    restore = [DESTINATION, f"FILE={archive.name}", RESTORE_SIZE, RESTORE]
-    [retry] = re.findall("first run `(.*?)`", PAGE.read_text())
-    assert "already exists" in follow(*restore, succeeds=False)
-    assert "a pod uses" in follow(retry, succeeds=False)
-    kubectl("delete pod data --timeout=60s")
-    unused = [get("data")["spec"]["volumeName"]]
-    assert "restored" not in follow(retry, *restore[:2], "SIZE=16Mi", RESTORE, succeeds=False)
-    assert "no application runs" in follow(f"UNUSED_PV={unused[0]}", DELETE_UNUSED, succeeds=False)
+    assert "restored: default/data" in operator.shell(f"{restore} --replace")
+    assert "already complete" in operator.shell(f"{restore} --replace", 1)
+    assert "no application runs" in operator.run("finish default/data", 1)
     start_application()
-    assert "has not finished" in follow(f"UNUSED_PV={unused[0]}", DELETE_UNUSED, succeeds=False)
-    kubectl("delete pod data --timeout=60s")
-    unused.append(get("data")["spec"]["volumeName"])
-    assert "restored" in follow(retry, *restore)
-    start_application()
-    assert "not a released PV" in follow(f"UNUSED_PV={get('data')['spec']['volumeName']}", DELETE_UNUSED, succeeds=False)
-    assert released_volumes() == set(unused)
-    delete_released_volumes()
+    operator.run("finish default/data")
+    assert policies() == {get("data")["spec"]["volumeName"]: "Delete"} != before
+    assert get("data")["metadata"]["labels"] == {"app": "shop"}
     assert execute("data", DESCRIBE) == files
     assert count("data") >= written
 
 
-def test_the_clean_up_keeps_a_users_objects_of_the_same_name():
-    create("data-tar", "loop", "16Mi")
-    wait_until_ready("data-tar")
-    follow(CLEAN_UP)
-    assert kubectl("get pod,pvc -o name").split() == ["pod/data-tar", "persistentvolumeclaim/data-tar"]
-
-
-def test_local_path_volume_moves_under_its_name(local_path):
-    create("data", "local-path", "16Mi")
-    wait_until_ready("data", seconds=120)
-    kubectl("label pvc data app=shop")
-    execute("data", FILL)
-    files, old = execute("data", DESCRIBE), get("data")["spec"]["volumeName"]
-    kubectl("delete pod data --timeout=60s")
-
-    # The user overlooks that the copy has failed.
-    printed = follow("SIZE=16Mi", SAVE, REPLACE, COPY, COPY, DELETE_OLD, GO_BACK)
-    assert "tar: Exiting with failure" in printed and "verified:" not in printed
-    assert "is not empty" in printed and "not a verified copy" in printed
-    follow(GO_BACK, succeeds=False)
-    assert get("data")["spec"]["volumeName"] == old
-    start_application()
-    assert execute("data", DESCRIBE) == files
-    kubectl("delete pod data --timeout=60s")
-
-    assert "verified" in follow(MOVE_SIZE, SAVE, REPLACE, COPY)
-    start_application()
-    assert execute("data", DESCRIBE) == files
-    assert volume_of("data")["spec"]["csi"]["driver"] == "loop.csi.internal"
-    assert get("data")["metadata"]["labels"] == {"app": "shop"}
-    assert list(LOCAL_PATH.glob("*/files/large")), "the old data is gone too early"
-
-    execute("data", "echo newer >/data/files/large")
-    files = execute("data", DESCRIBE)
-    for step, reason in {SAVE: "has begun", REPLACE: "no longer has", COPY: "not found", GO_BACK: "a pod uses"}.items():
-        assert reason in follow(MOVE_SIZE, step, succeeds=False)
-    follow(DELETE_OLD)
-    until("the old data is deleted", lambda: old not in kubectl("get pv") and not any(LOCAL_PATH.iterdir()), 120)
-    for step in (SAVE, REPLACE, COPY, DELETE_OLD, GO_BACK):
-        follow(MOVE_SIZE, step, succeeds=False)
-    delete_released_volumes()
-    assert execute("data", DESCRIBE) == files
-
-
-@pytest.mark.timeout(1200)
-def test_a_move_keeps_the_data_whichever_request_fails(local_path):
-    create("data", "local-path", "16Mi")
-    wait_until_ready("data", seconds=120)
-    execute("data", "echo monday >/data/file")
-    kubectl("delete pod data --timeout=60s")
-    old, [file] = get("data")["spec"]["volumeName"], LOCAL_PATH.glob("*/file")
-
-    for _ in interruptions(SAVE):
-        follow("SIZE=16Mi", REPLACE, succeeds=False)
-    for _ in interruptions(REPLACE):
-        follow(DELETE_OLD, succeeds=False)
-        follow(GO_BACK)
-        assert (get("data")["spec"]["volumeName"], file.read_text()) == (old, "monday\n")
-        follow(SAVE)
-    follow(COPY)
-    new = get("data")["spec"]["volumeName"]
-    for _ in interruptions(GO_BACK):
-        assert {old, new} <= {pv["metadata"]["name"] for pv in api(VOLUMES)["items"]}
-    assert get("data")["spec"]["volumeName"] == old and new in released_volumes()
-
-    follow("SIZE=16Mi", SAVE, REPLACE, COPY)
-    start_application()
-    for _ in interruptions(DELETE_OLD):
-        assert file.read_text() == "monday\n"
-    until("the old data is deleted", lambda: old not in kubectl("get pv") and not file.exists(), 120)
-    assert not (WORK / "default.data.saved.yaml").exists()
-    for _ in interruptions(f"UNUSED_PV={new}\n{DELETE_UNUSED}"):
-        assert api(f"{VOLUMES}/{new}")["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
-    until("the unused volume is deleted", lambda: new not in released_volumes(), 60)
-    if released_volumes():
-        delete_released_volumes()
-    assert execute("data", "cat /data/file") == "monday\n"
-
-
-def test_a_rollback_keeps_all_volumes_of_two_pvcs_with_the_same_name(local_path):
-    create("data", "local-path", "16Mi")
-    wait_until_ready("data", seconds=120)
-    execute("data", "echo default >/data/file")
-    kubectl("delete pod data --timeout=60s")
-    kubectl("create namespace shop")
-    until("the namespace accepts pods", lambda: kubectl("get serviceaccounts --namespace shop"))
-    fill = "CLASS=local-path create_pvc data 16Mi && start_pod a=data && in_pod 'echo shop >/mnt/a/file'"
-    follow("NAMESPACE=shop", f"{fill} && k delete pod data-tar")
-
-    # The move in `shop` awaits its last step, while the user moves the other PVC and rolls it back.
-    move = [MOVE_SIZE, SAVE, REPLACE, COPY]
-    printed = follow("NAMESPACE=shop", *move, "NAMESPACE=default", GO_BACK, *move, GO_BACK)
-    assert printed.count("verified:") == 2
-    assert sorted(file.read_text() for file in LOCAL_PATH.glob("*/file")) == ["default\n", "shop\n"]
-    start_application()
-    assert execute("data", "cat /data/file") == "default\n"
-    delete_released_volumes()
-
-    follow("NAMESPACE=shop", "start_pod a=data && k delete pvc data --wait=false")
-    for step in (DELETE_OLD, DELETE_UNUSED):
-        assert "data is being deleted" in follow("NAMESPACE=shop", step, succeeds=False)
-    follow(*(f"set_policy {pv['metadata']['name']} Delete" for pv in api(VOLUMES)["items"]))
-    kubectl("delete namespace/shop pod/data pvc/data --timeout=120s")
-    until("local-path-provisioner has deleted its volumes", lambda: not api(VOLUMES)["items"], 120)
-
-
-def interruptions(step):
-    """Repeats a block until it succeeds. In each earlier run, another request fails. Yields after those runs."""
-    failed = Path(mkdtemp(dir=WORK)) / "failed"
-    while "connection lost" in (printed := follow(f"SIZE=16Mi FAILED={failed}", FAIL_A_REQUEST, step, "echo exit $?")):
-        assert not printed.endswith("exit 0\n"), "the block has ignored a failure"
-        yield
-    assert printed.endswith("exit 0\n") and failed.exists()
-
-
-def released_volumes():
-    return {pv["metadata"]["name"] for pv in api(VOLUMES)["items"] if pv["status"]["phase"] == "Released"}
-
-
-def delete_released_volumes():
-    names = released_volumes()
-    assert names, "no volume was set aside"
-    for name in names:
-        follow(f"UNUSED_PV={name}", DELETE_UNUSED)
-    until("the volumes are deleted", lambda: not released_volumes(), 60)
-    follow(f"UNUSED_PV={names.pop()}", DELETE_UNUSED, succeeds=False)
-
-
-def start_application():
-    start_pod("data")
+def test_a_pending_pod_starts_only_with_the_verified_copy(operator, old_archive):
+    start_pod("data", "cat /data/file >/tmp/at-start; sleep infinity")
+    # The script is slow while a PVC with the final name exists for the new, empty volume.
+    with operator.before("loop-volume/manifest=", "sleep 12; real get pod data -o 'jsonpath={.spec.nodeName}' >node"):
+        operator.run(RESTORE)
+    assert (operator.home / "node").read_text() == ""
     wait_until_ready("data")
+    assert execute("data", "cat /tmp/at-start") == "sunday\n"
+    # `recover-volumes` and the metrics use this name.
+    assert [json.loads(file.read_text())["claim"] for file in DATA.glob("volumes/*.json")] == ["default/data"]
+    assert "loop-volume" not in json.dumps([get("data")["metadata"], volume_of("data")["metadata"]["annotations"]])
+    assert list(policies().values()) == ["Delete"]
 
 
-def follow(*steps, succeeds=True):
-    """Runs blocks in one shell that goes on after a failure, as a user's does. Returns all that they print."""
-    tools = [
-        f'kubectl() {{ {" ".join(map(str, cluster.KUBECTL))} "$@"; }}',
-        f'ssh() {{ command ssh -F {SERVER}/client "$@"; }}',
-    ]
-    command = ["bash", "-c", "\n".join(["exec </dev/null 2>&1", *tools, NAMES, FUNCTIONS, *steps])]
-    ended = subprocess.run(command, cwd=WORK, stdout=subprocess.PIPE, text=True, check=False)
-    print(ended.stdout)
-    assert (ended.returncode == 0) == succeeds
-    return ended.stdout
+def test_a_bad_restore_leaves_nothing(operator, old_archive):
+    with operator.before("--compare", "real exec data-loop-copy -- bash -c 'echo friday >/mnt/target/file'"):
+        assert "cannot verify the copy" in operator.run(RESTORE, 1)
+    old_archive.write_bytes(old_archive.read_bytes()[:-10])
+    add_class("retained", "Retain")
+    assert "cannot extract" in operator.run(f"{RESTORE} --class=retained", 1)
+    assert not objects() and not policies()
+
+
+def test_a_restore_continues_once_its_copy_is_verified(operator, old_archive):
+    with operator.before("state: verified", 'real "$@"; kill -KILL 0'):
+        operator.run(RESTORE, -9)
+    old_archive.unlink()
+    assert "no original volume" in operator.run("undo default/data", 1)
+    for _ in operator.interruptions(RESTORE):
+        assert "is not complete" in operator.run("finish default/data", 1)
+    start_application()
+    assert execute("data", "cat /data/file") == "sunday\n"
+    assert objects() == ["pod/data", *ONLY_THE_PVC] and list(policies().values()) == ["Delete"]
+
+
+def test_a_pod_that_bypasses_the_scheduler_stops_the_restore(operator, old_archive):
+    start_pod("data")
+    pod = api(f"{PODS}/data")
+    stop_application()
+    pod |= {"metadata": {"name": "data"}, "spec": pod["spec"] | {"nodeName": NODE}}
+    (operator.home / "pod").write_text(json.dumps(pod))
+    with operator.before("state: unverified", "real create -f pod"):
+        assert "these pods use" in operator.run(f"{RESTORE} --timeout=60s", 1)
+    assert "deletionTimestamp" not in get("data")["metadata"] and list(policies().values()) == ["Retain"]
+    stop_application()
+    operator.run("undo default/data")
+    assert not objects() and not policies()
+
+
+def test_volumes_that_were_set_aside_by_hand_stay(operator, old_archive):
+    released = create_data()
+    set_policy(released, "Retain")
+    kubectl("delete pvc data")
+    original = create_data()
+    operator.run_and_fail_each_request(f"{RESTORE} --replace")
+    start_application()
+    assert f"deleting the PV {original}" in operator.run("finish default/data")
+    assert policies() == {released: "Retain", get("data")["spec"]["volumeName"]: "Delete"}
+    set_policy(released, "Delete")
+
+
+def test_a_backup_leaves_nothing_with_classes_that_retain(operator):
+    add_class("retained", "Retain")
+    kubectl("create -f -", input=RETAINED_SNAPSHOTS)
+    original = create_data("retained")
+    back_up = f"{BACK_UP} --snapshot-class=retained"
+
+    def expect_nothing_left():
+        assert objects() == ONLY_THE_PVC and policies() == {original: "Retain"}
+        until(
+            "the snapshot is deleted", lambda: not api(CONTENTS)["items"] and len(list(DATA.glob("*/*.img"))) == 1, 60
+        )
+
+    full = f"cat /dev/zero >{HOME}/full"
+    damage = f"truncate --size=-10 {ARCHIVES}/*.partial"
+    for words, fault, message in [
+        ("cat >", full, "cannot send the files"),
+        ("gzip -t", damage, "cannot verify the archive"),
+        ("gzip -t", f"tar -C /etc -cz ./hostname >$(echo {ARCHIVES}/*.partial)", "cannot verify the archive"),
+        # A signal, while the volume is being provisioned
+        ("containerStatuses", "kill -TERM 0", "stopped while starting the pod"),
+    ]:
+        with operator.before(words, fault):
+            assert message in operator.run(back_up, 1)
+        (HOME / "full").unlink(missing_ok=True)
+        assert not list(ARCHIVES.iterdir())
+        expect_nothing_left()
+    operator.run_and_fail_each_request(back_up)
+    expect_nothing_left()
+
+    [archive] = ARCHIVES.iterdir()
+    archive.write_text("precious")
+    assert "exists already" in operator.run(back_up, 1)
+    assert archive.read_text() == "precious"
+    set_policy(original, "Delete")
+
+
+def test_the_next_backup_removes_what_an_interrupted_backup_has_left(operator):
+    add_class("retained", "Retain")
+    original = create_data()
+    for _ in operator.interruptions(f"{BACK_UP} --class=retained"):
+        assert policies()[original] == "Delete"
+    assert objects() == ONLY_THE_PVC and policies() == {original: "Delete"}
+    assert list(ARCHIVES.glob("*.tar.gz"))
+
+
+def test_the_clean_up_keeps_a_users_objects_of_the_same_name(operator):
+    add_class("retained", "Retain")
+    create_data()
+    create("data-loop-backup", "retained", "16Mi")
+    wait_until_ready("data-loop-backup")
+    before = objects(), policies()
+    assert "already exists" in operator.run(BACK_UP, 2)
+    assert (objects(), policies()) == before
+    pod = api(f"{PODS}/data-loop-backup")
+    kubectl("delete pod data-loop-backup")
+    # The user's pod appears after the checks.
+    (operator.home / "pod").write_text(json.dumps(pod | {"metadata": {"name": "data-loop-backup"}}))
+    with operator.before("readyToUse", "real create -f pod"):
+        assert "already exists" in operator.run(f"{BACK_UP} --timeout=60s", 1)
+    assert (objects(), policies()) == before
+    set_policy(get("data-loop-backup")["spec"]["volumeName"], "Delete")
+
+
+def test_the_pod_runs_on_a_tainted_node_under_a_quota_with_another_image(operator, old_archive, afterwards):
+    cluster.import_image("registry.invalid/tools:1", cluster.images[IMAGE][0])
+    add_class("other")
+    create_data()
+    kubectl(f"taint node {NODE} dedicated=database:NoSchedule")
+    afterwards.callback(kubectl, f"taint node {NODE} dedicated-")
+    limits = "requests.cpu=1,requests.memory=256Mi,limits.cpu=1,limits.memory=256Mi"
+    kubectl(f"create quota tight --hard={limits},pods=1,persistentvolumeclaims=2,requests.storage=32Mi")
+    until("the quota counts", lambda: "used" in kubectl("get quota tight -o jsonpath={.status}"), 60)
+
+    with operator.before("--create", "real get pod data-loop-backup -o 'jsonpath={.spec.containers[0].image}' >image"):
+        operator.run(f"{BACK_UP} --image=registry.invalid/tools:1")
+    assert (operator.home / "image").read_text() == "registry.invalid/tools:1"
+    operator.run("move default/data --class=other --size=16Mi")
+    operator.run("undo default/data")
+    # Only the user knows whether the application tolerates the taint.
+    uid = get("data")["metadata"]["uid"]
+    assert "untolerated taint" in operator.run(f"{RESTORE} --replace --timeout=10s", 1)
+    assert get("data")["metadata"]["uid"] == uid
+    operator.run(f"{RESTORE} --replace --node={NODE}")
+    for name in policies():
+        set_policy(name, "Delete")
+
+
+@pytest.mark.parametrize("alias", ["kubectl", "k3s kubectl"])
+def test_an_alias_does_not_change_the_namespace(operator, alias):
+    create_data()
+    operator.add_program("k3s", '#!/bin/sh\nexec "$@"')
+    (operator.home / "typed").write_text(f"alias k='{alias}'\n./loop-volume backup shop/data {REMOTE}:backups\n")
+    assert "shop/data does not exist" in operator.shell("bash --norc -i <typed", 1)
+    assert not list(ARCHIVES.iterdir())
+
+
+def test_a_machine_with_only_k3s_names_that_command(operator):
+    create_data()
+    (operator.bin / "kubectl").rename(operator.home / "kubectl")
+    operator.add_program("k3s", '#!/bin/sh\nprogram=$1; shift; exec "./$program" "$@"')
+    assert '--kubectl="k3s kubectl"' in operator.run(BACK_UP, 2)
+    directory = ARCHIVES / "it's $here"
+    shell(f"install -d -o 64999 {shlex.quote(str(directory))}")
+    operator.run(f"backup default/data {shlex.quote(f'{REMOTE}:~/backups/{directory.name}/')} --kubectl='k3s kubectl'")
+    assert list(directory.glob("default-data-*.tar.gz"))
+
+
+def test_a_file_for_cron_fails_if_the_server_is_down(operator, ssh_server):
+    create_data()
+    (operator.home / "nightly").write_text(printed("Back up a volume"))
+    cluster.terminate(ssh_server)
+    assert "cannot log in" in operator.shell("bash nightly", 2)
+    assert objects() == ONLY_THE_PVC
+
+
+def test_bad_arguments_and_missing_tools_change_nothing(operator):
+    original = create_data()
+    create("raw", "loop", "16Mi", mode="Block")
+    wait_until_ready("raw")
+    before = objects(), get("data")
+    for arguments, message in {
+        "": "expected backup, restore, move, undo or finish",
+        "finish": "expected 1 arguments",
+        "finish default/data now": "expected 1 arguments",
+        "finish data": "expected NAMESPACE/PVC",
+        "finish default/data --size=1Gi": "finish does not take --size",
+        "move default/data": "move needs --size",
+        "move default/data --size 1Gi": 'unexpected argument "--size"',
+        "move default/data --size=1": "expected a size",
+        "move default/data --size=1Gi --timeout=0s": "expected a time",
+        "move default/data --size=1Gi --class=absent": "StorageClass absent does not exist",
+        "backup default/data backups": "expected HOST:PATH",
+        f"{BACK_UP}/absent": "writable directory",
+        f"{BACK_UP} --snapshot-class=absent": "VolumeSnapshotClass absent does not exist",
+        f"{RESTORE} --replace": "readable file",
+    }.items():
+        assert message in operator.run(arguments, 2)
+    assert "raw block" in operator.run(f"backup default/raw {REMOTE}:backups", 1)
+    assert "already has the StorageClass" in operator.run("move default/data --size=1Gi", 1)
+    with operator.hook('[ "$tool" = ssh ] || exit 1'):
+        assert "stopped while checking" in operator.run(BACK_UP, 2)
+    for tool in ("ssh", "date", "sleep", "kubectl"):
+        (operator.bin / tool).unlink()
+        assert f"cannot find {tool}" in operator.run(BACK_UP, 2)
+    assert (objects(), get("data")) == before and policies()[original] == "Delete"

@@ -1,0 +1,320 @@
+"""`loop-volume move`, `undo` and `finish`, and their commands in docs/guides/loop-backup.md."""
+
+import json
+
+import pytest
+
+from harness import cluster
+from harness.cluster import DATA, LOCAL_PATH, api, kubectl, until
+from harness.local_path import local_path_manifest
+from harness.loop_volume import (
+    DESCRIBE,
+    FILL,
+    Operator,
+    add_class,
+    create_data,
+    objects,
+    policies,
+    printed,
+    set_policy,
+    start_application,
+    stop_application,
+)
+from harness.objects import CLAIMS, PODS, VOLUMES, get, volume_of
+from harness.workloads import create, execute, start_pod, wait_until_ready
+
+pytestmark = [pytest.mark.usefixtures("loop_driver"), pytest.mark.timeout(900)]
+
+MOVE = "move default/data --class=other --size=16Mi"
+UNDO, FINISH = "undo default/data", "finish default/data --timeout=60s"
+SPEC = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}}
+
+
+@pytest.fixture
+def operator():
+    add_class("other")
+    return Operator()
+
+
+@pytest.fixture
+def local_path(afterwards):
+    manifest = local_path_manifest()
+    cluster.import_images(manifest)
+    kubectl("apply -f -", input=manifest)
+    afterwards.callback(kubectl, "delete -f - --timeout=120s", input=manifest)
+    kubectl("rollout status deployment/local-path-provisioner --namespace=local-path-storage --timeout=60s")
+
+
+def test_local_path_volume_moves_under_its_name(operator, local_path):
+    # Older charts name the StorageClass in an annotation.
+    annotations = {"volume.beta.kubernetes.io/storage-class": "local-path", "owner": 'it\'s "us"'}
+    api(CLAIMS, {"metadata": {"name": "data", "labels": {"app": "shop"}, "annotations": annotations}, "spec": SPEC})
+    start_pod("data")
+    wait_until_ready("data", seconds=120)
+    execute("data", FILL)
+    files, old = execute("data", DESCRIBE), pv()
+    move, undo, finish = map(printed, ["2. Copy the files", "Roll back", "Delete a volume that was set aside"])
+    assert "these pods use" in operator.shell(move, 1)
+    stop_application()
+
+    # The user overlooks that the copy has failed.
+    assert "a larger --size" in operator.run("move default/data --size=16Mi", 1)
+    assert "no volume that is set aside" in operator.shell(finish, 1)
+    assert "no restore or move to undo" in operator.shell(undo, 1)
+    assert policies() == {old: "Delete"} and pv() == old
+
+    assert "moved: default/data" in operator.shell(move)
+    undone = pv()
+    operator.shell(undo)
+    operator.shell(undo, 1)
+    assert policies() == {old: "Delete", undone: "Retain"}
+    assert annotations.items() <= get("data")["metadata"]["annotations"].items()
+    start_application()
+    assert execute("data", DESCRIBE) == files
+    stop_application()
+
+    operator.shell(move)
+    start_application()
+    assert execute("data", DESCRIBE) == files
+    assert volume_of("data")["spec"]["csi"]["driver"] == "loop.csi.internal"
+    assert get("data")["metadata"]["labels"] == {"app": "shop"}
+    assert get("data")["metadata"]["annotations"]["owner"] == annotations["owner"]
+    assert "volume.beta.kubernetes.io/storage-class" not in get("data")["metadata"]["annotations"]
+    assert list(LOCAL_PATH.glob("*/files/large")), "the old data is gone too early"
+    records = operator.shell(printed("Repair by hand")).splitlines()[1:]
+    assert {it.split()[0]: it.split()[-1] for it in records} == {old: "original", undone: "undone", pv(): "complete"}
+
+    execute("data", "echo newer >/data/files/large")
+    files = execute("data", DESCRIBE)
+    assert "already complete" in operator.shell(move, 1)
+    assert "these pods use" in operator.shell(undo, 1)
+    output = operator.shell(finish)
+    assert all(it in output for it in (f"keeping the PV {pv()}", f"deleting the PV {old}", f"deleting the PV {undone}"))
+    assert policies() == {pv(): "Delete"} and not any(LOCAL_PATH.iterdir())
+    for command in (move, undo, finish):
+        operator.shell(command, 1)
+    assert execute("data", DESCRIBE) == files
+    # `recover-volumes` and the metrics use this name.
+    assert [json.loads(file.read_text())["claim"] for file in DATA.glob("volumes/*.json")] == ["default/data"]
+
+
+@pytest.mark.timeout(2400)
+def test_a_move_continues_after_each_interruption(operator):
+    old = create_data()
+    for number, _ in enumerate(operator.interruptions(MOVE)):
+        assert "deleting" not in operator.run(FINISH, 1)
+        assert old in policies()
+        if number % 3 == 0 and not kubectl("get pv --selector loop-volume/state=verified -o name"):
+            undo = operator.attempt(f"./loop-volume {UNDO}")
+            assert undo.returncode == 0 or "no restore or move to undo" in undo.stdout, undo.stdout
+            assert objects() == ["persistentvolumeclaim/data"] and policies() == {old: "Delete"}
+    start_application()
+    for _ in operator.interruptions(FINISH):
+        assert pv() in policies()
+    assert execute("data", "cat /data/file") == "monday\n"
+    assert objects() == ["pod/data", "persistentvolumeclaim/data"] and policies() == {pv(): "Delete"}
+
+
+def test_undo_and_finish_continue_after_each_interruption(operator):
+    old = create_data()
+    # The verified copy is reserved for the PVC, which does not exist yet.
+    kill = '[ -z "$(real get pv -l loop-volume/state=verified -o name)" ] || kill -KILL 0'
+    with operator.hook(f'case "$*" in *--dry-run*) {kill}; esac'):
+        operator.run(MOVE, -9)
+    operator.run(UNDO)
+    operator.run(MOVE)
+    volumes = policies().keys()
+    for _ in operator.interruptions(UNDO):
+        assert policies().keys() == volumes
+    assert pv() == old and len(volumes) == 3
+    start_application()
+    with operator.before("Policy: Delete", 'real "$@"; kill -KILL 0'):
+        operator.run(FINISH, -9)
+    operator.run(FINISH)
+    assert policies() == {old: "Delete"}
+    assert execute("data", "cat /data/file") == "monday\n"
+
+
+def test_no_failed_request_is_ignored(operator):
+    create_data()
+    operator.run_and_fail_each_request(MOVE)
+    operator.run_and_fail_each_request(UNDO)
+    start_application()
+    operator.run_and_fail_each_request(FINISH)
+
+
+def test_a_pod_that_cannot_run_is_noticed_before_the_pvc_changes(operator):
+    old = create_data()
+    uid = get("data")["metadata"]["uid"]
+    for limit, code in {"limits.memory=10Mi": 2, "persistentvolumeclaims=1": 1}.items():
+        kubectl(f"create quota tight --hard={limit}")
+        until("the quota counts", lambda: "used" in kubectl("get quota tight -o jsonpath={.status}"), 60)
+        assert "exceeded quota" in operator.run(MOVE, code)
+        kubectl("delete quota tight")
+    assert "check --image" in operator.run(f"{MOVE} --image=busybox", 1)
+    assert "timed out waiting for pod" in operator.run(f"{MOVE} --node=absent --timeout=10s", 1)
+    assert get("data")["metadata"]["uid"] == uid and policies() == {old: "Delete"}
+
+
+def test_a_copy_that_differs_is_discarded(operator):
+    old = create_data()
+    with operator.before("--compare", "real exec data-loop-copy -- bash -c 'echo friday >/mnt/target/file'"):
+        assert "cannot verify the copy" in operator.run(MOVE, 1)
+    assert policies() == {old: "Delete"} and pv() == old
+
+
+def test_a_pvc_that_something_else_creates_or_uses_is_not_deleted(operator):
+    old = create_data()
+    start_pod("data")
+    (operator.home / "pod").write_text(json.dumps(api(f"{PODS}/data") | {"metadata": {"name": "data"}}))
+    stop_application()
+    with operator.before("loop-volume/state: original", "real create -f pod"):
+        assert "these pods use" in operator.run(f"{MOVE} --timeout=30s", 1)
+    assert "deletionTimestamp" not in get("data")["metadata"]
+    stop_application()
+
+    with operator.before("state: verified", "real create -f pod; real create -f pvc"):
+        claim = {"metadata": {"name": "data"}, "spec": SPEC | {"storageClassName": "loop"}}
+        (operator.home / "pvc").write_text(json.dumps({"apiVersion": "v1", "kind": "PersistentVolumeClaim"} | claim))
+        assert "something else has created" in operator.run(MOVE, 1)
+    wait_until_ready("data")
+    assert "is not complete" in operator.run(FINISH, 1)
+    stop_application()
+    foreign = pv()
+    set_policy(foreign, "Retain")
+    assert "is not complete" in operator.run(f"{MOVE} --size=32Mi", 1)
+    for command in (MOVE, UNDO):
+        assert "something else has created" in operator.run(command, 1)
+    assert pv() == foreign
+    set_policy(foreign, "Delete")
+    kubectl("delete pvc data")
+
+    # Somebody has changed the policy of the copy, so deleting the PVC would delete the copy.
+    operator.run(MOVE)
+    new = pv()
+    set_policy(new, "Delete")
+    assert "no longer has the policy Retain" in operator.run(UNDO, 1)
+    assert pv() == new
+    start_application()
+    assert "is not complete" in operator.run(FINISH, 1)
+    stop_application()
+    set_policy(new, "Retain")
+    operator.run(UNDO)
+    assert pv() == old
+
+    # With the original gone, the undone copy has the only data.
+    kubectl("delete pvc data")
+    create("data", "loop", "16Mi")
+    wait_until_ready("data")
+    assert f"keeping the PV {new}" in operator.run(FINISH, 1)
+    assert policies()[new] == "Retain"
+    set_policy(new, "Delete")
+
+
+def test_finish_deletes_only_what_a_verified_copy_in_use_replaces(operator):
+    old = create_data()
+    operator.run(MOVE)
+    new = pv()
+
+    def refuses(message):
+        assert message in operator.run(FINISH, 1)
+        assert policies()[old] == "Retain"
+
+    refuses("no application runs")
+    pod = {"containers": [{"name": "main", "image": "busybox"}], "nodeSelector": {"absent": "true"}}
+    pod |= {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+    api(PODS, {"metadata": {"name": "pending"}, "spec": pod})
+    refuses("no application runs")
+    kubectl("delete pod pending")
+
+    # The user looks at the original volume through another PVC.
+    give(old, "inspect")
+    assert "belongs to the PVC default/inspect" in operator.run(UNDO, 1)
+    start_application()
+    refuses("to be Released, got Bound")
+    kubectl("delete pvc inspect")
+
+    kubectl("delete pvc data --wait=false")
+    refuses("default/data is being deleted")
+    stop_application()
+    kubectl("wait --for=delete pvc/data --timeout=60s", check=False)
+    refuses("does not exist")
+    create("data", "loop", "16Mi")
+    wait_until_ready("data")
+    refuses("not the verified copy")
+    kubectl("delete pod,pvc data")
+
+    give(new, "data")
+    start_application()
+    kubectl(f"delete pv {new} --wait=false")
+    refuses(f"the PV {new} of default/data is being deleted")
+    for name in (old, new):
+        set_policy(name, "Delete")
+
+
+def test_undo_refuses_once_the_original_is_being_deleted(operator):
+    old = create_data()
+    operator.run(MOVE)
+    new = pv()
+    # The finalizer holds the PV as a slow provisioner would.
+    kubectl(f"patch pv {old} --patch 'metadata: {{finalizers: [example.org/hold]}}'")
+    start_application()
+    assert "timed out" in operator.run(f"{FINISH} --timeout=3s", 1)
+    stop_application()
+    assert "is being deleted" in operator.run(UNDO, 1)
+    kubectl(f"patch pv {old} --type=merge --patch 'metadata: {{finalizers: null}}'")
+    until("the original is gone", lambda: old not in policies(), 60)
+    assert "no original volume" in operator.run(UNDO, 1)
+    start_application()
+    operator.run(FINISH)
+    assert policies() == {new: "Delete"}
+
+
+def test_an_unverified_copy_that_the_user_has_taken_stays(operator):
+    old = create_data()
+    with operator.before("--compare", "kill -KILL 0"):
+        operator.run(MOVE, -9)
+    copy = get("data-loop-copy")["spec"]["volumeName"]
+    kubectl("delete pod,pvc data-loop-copy")
+    give(copy, "inspect")
+    assert "belongs to the PVC default/inspect" in operator.run(f"{UNDO} --timeout=30s", 1)
+    assert policies() == {old: "Retain", copy: "Retain"}
+    kubectl(f"label pv {copy} loop-volume/state-")
+    operator.run(UNDO)
+    assert policies() == {old: "Delete", copy: "Retain"}
+    set_policy(copy, "Delete")
+
+
+def test_pvcs_with_the_same_name_in_two_namespaces_have_separate_records(operator):
+    kubectl("create namespace shop")
+    until("the namespace accepts pods", lambda: kubectl("get serviceaccounts --namespace shop"))
+    create_data()
+    start_pod("data")
+    pod = api(f"{PODS}/data")["spec"]
+    api(CLAIMS.replace("default", "shop"), {"metadata": {"name": "data"}, "spec": SPEC | {"storageClassName": "loop"}})
+    api(PODS.replace("default", "shop"), {"metadata": {"name": "data"}, "spec": pod | {"nodeName": None}})
+    kubectl("wait --namespace shop --for=condition=Ready pod/data --timeout=60s")
+    kubectl("delete --namespace shop pod/data")
+    operator.run(MOVE.replace("default", "shop"))
+    before = policies()
+
+    # The move in `shop` awaits its last step.
+    assert "no volume that is set aside" in operator.run(FINISH, 1)
+    stop_application()
+    assert "no restore or move to undo" in operator.run(UNDO, 1)
+    assert policies() == before
+    for name in before:
+        set_policy(name, "Delete")
+    kubectl("delete namespace shop --timeout=120s")
+
+
+def pv():
+    return get("data")["spec"]["volumeName"]
+
+
+def give(volume, name):
+    """Binds a PV to a new PVC by hand."""
+    kubectl(f"patch pv {volume} --type=merge --patch 'spec: {{claimRef: {{name: {name}, uid: null}}}}'")
+    storage_class = api(f"{VOLUMES}/{volume}")["spec"]["storageClassName"]
+    api(CLAIMS, {"metadata": {"name": name}, "spec": SPEC | {"volumeName": volume, "storageClassName": storage_class}})
+    until("the PVC is bound", lambda: get(name)["status"]["phase"] == "Bound", 60)
