@@ -22,6 +22,8 @@ ARRIVAL_INTERVAL = 0.3
 RESUME_TARGET = 2.5
 # The seconds after which work that has not resumed counts as stuck
 STUCK_AFTER = 60
+# The errors that Python's gRPC server sends for its running calls when it stops. A process that crashes sends none.
+SHUTDOWN_RESPONSES = ("CANCELLED: CANCELLED", "UNAVAILABLE: Cancelling all calls")
 
 
 class DriverProcess(Driver):
@@ -122,7 +124,8 @@ class GateTest:
 
     def _collect_snapshot_errors(self) -> None:
         for event in self.api.watch("VolumeSnapshotContent", containing=f'"driver":"{self.name}"'):
-            if message := field(event, "object", "status", "error", "message"):
+            message = field(event, "object", "status", "error", "message")
+            if message and message not in SHUTDOWN_RESPONSES:
                 self.snapshot_errors.add(message)
 
     def _report(self, delays: list[float]) -> bool:

@@ -228,6 +228,13 @@ async fn a_metric_shows_the_controllers_as_paused_if_the_driver_never_responds_o
     cluster.run_with_agent().await.wait_for("/metrics", "\ncsi_controller_paused 1").await;
 }
 
+/// Returns the number of Probe calls that these metrics have counted.
+fn probe_count(metrics: &str) -> u32 {
+    let line =
+        metrics.lines().find(|line| line.contains("_count") && line.contains("/Probe")).unwrap();
+    line.rsplit(' ').next().unwrap().parse().unwrap()
+}
+
 #[tokio::test(start_paused = true)]
 async fn if_the_csi_probe_fails_at_startup_the_controllers_emit_an_event_and_retry_with_backoff() {
     let cluster = TestCluster::start().await;
@@ -235,11 +242,25 @@ async fn if_the_csi_probe_fails_at_startup_the_controllers_emit_an_event_and_ret
     let agent = cluster.run_with_agent().await;
     cluster.wait_for_event("ControllerHealth", "paused").await;
     assert!(read_driver_status(&cluster).await.pauses.unwrap()[0].reason.ends_with("login failed"));
-    let metrics = agent.get("/metrics").await;
-    let line =
-        metrics.lines().find(|line| line.contains("_count") && line.contains("/Probe")).unwrap();
-    let probe_count: u32 = line.rsplit(' ').next().unwrap().parse().unwrap();
-    assert!(probe_count < 12, "{line}");
+    let count = probe_count(&agent.get("/metrics").await);
+    assert!(count < 12, "{count}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_gate_the_quick_probes_of_a_start_end_only_if_probe_is_called_periodically() {
+    for (flags, expected) in
+        [("--publish-identity --probe-interval=30s", 2..=5), ("--retry-interval-start=1s", 59..=61)]
+    {
+        let mut cluster = TestCluster::start().await;
+        cluster.set_flags(flags);
+        cluster.driver.readiness.set("array", Readiness::waiting("logging in"));
+        let agent = cluster.run_with_agent().await;
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        let before = probe_count(&agent.get("/metrics").await);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let count = probe_count(&agent.get("/metrics").await) - before;
+        assert!(expected.contains(&count), "{flags}: {count}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,6 +12,7 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
+use tonic::Status;
 
 use crate::expansion::start_resizer_with_capabilities;
 use crate::replaced_objects::run_until_attached;
@@ -214,4 +215,18 @@ async fn work_goes_to_a_ready_process_that_takes_the_socket_from_a_process_that_
     std::fs::rename(cluster.plugin_options.endpoint.path(), socket).unwrap();
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
     assert_eq!(old_driver.call_count("CreateVolume"), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_detach_keeps_its_backoff_while_the_new_process_is_not_ready() {
+    let mut cluster = start_with_attachment().await;
+    cluster.set_flags(FLAGS);
+    let mut process = DriverProcess::start(&mut cluster);
+    run_until_attached(&cluster).await;
+    process.restart(&cluster, Socket::Kept, Readiness::waiting("logging in")).await;
+    sleep(SECOND).await;
+    cluster.driver.fail_next_calls([Status::internal("cannot detach")]);
+    cluster.api.delete("volumeattachments", "a");
+    sleep(20 * SECOND).await;
+    assert_eq!(cluster.driver.call_count("ControllerUnpublishVolume"), 1);
 }

@@ -1,4 +1,4 @@
-//! Tests how the errors of a new driver's Probe reach the log, and how often that Probe is called.
+//! Tests how the errors of a new driver reach the log, and when the driver is called again.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};
@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use csi_identity::proto::csi::v1::identity_server::{Identity, IdentityServer};
 use csi_identity::proto::csi::v1::*;
-use csi_identity::{Endpoint, Listener};
+use csi_identity::{Agent, AgentOptions, Endpoint, Listener};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::fake_driver::DRIVER_NAME;
-use crate::{TestCluster, captured_log};
+use crate::{TestCluster, captured_log, eventually};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -25,7 +25,10 @@ struct ProbedDriver(Arc<Mutex<ProbeState>>);
 struct ProbeState {
     /// The error that Probe returns, or `None` if the driver is ready.
     error: Option<Status>,
+    /// The number of Probe calls.
     call_count: usize,
+    /// Whether GetPluginCapabilities returns the error too.
+    fails_capabilities: bool,
 }
 
 #[tonic::async_trait]
@@ -41,7 +44,11 @@ impl Identity for ProbedDriver {
         &self,
         _: Request<GetPluginCapabilitiesRequest>,
     ) -> Result<Response<GetPluginCapabilitiesResponse>, Status> {
-        Ok(Response::new(GetPluginCapabilitiesResponse::default()))
+        let state = self.0.lock().unwrap();
+        match &state.error {
+            Some(error) if state.fails_capabilities => Err(error.clone()),
+            _ => Ok(Response::new(GetPluginCapabilitiesResponse::default())),
+        }
     }
 
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
@@ -67,7 +74,7 @@ async fn start_without_driver() -> TestCluster {
 
 /// Starts a driver whose Probe returns `error`.
 fn start_driver(cluster: &TestCluster, error: Option<Status>) -> (ProbedDriver, JoinHandle<()>) {
-    let driver = ProbedDriver(Arc::new(Mutex::new(ProbeState { error, call_count: 0 })));
+    let driver = ProbedDriver(Arc::new(Mutex::new(ProbeState { error, ..Default::default() })));
     let socket = &cluster.plugin_options.endpoint;
     let listener = Listener::bind(socket, &Default::default()).unwrap();
     // The link keeps the next socket from getting the same inode within one tick of the kernel.
@@ -133,4 +140,47 @@ async fn the_gate_adds_at_most_one_probe_to_the_backoff_of_a_driver_that_restart
     let call_count = driver.0.lock().unwrap().call_count;
     assert!((4..=5).contains(&call_count), "{call_count}");
     assert_eq!(logged("WARN", "wrong password"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registration_that_no_longer_waits_logs_the_error_of_a_restarted_driver() {
+    let mut cluster = TestCluster::start().await;
+    let socket = Endpoint::from_path(cluster.directory.path().join("probed.sock")).unwrap();
+    cluster.plugin_options.endpoint = socket.clone();
+    let plugin_registration_path = cluster.directory.path().to_owned();
+    let options = AgentOptions { register: true, plugin_registration_path, ..Default::default() };
+    tokio::spawn(Agent::bind(socket, options).await.unwrap().run_until(pending()));
+    for (password, lifetime) in [("first password", 40 * SECOND), ("second password", SECOND)] {
+        let (_, process) = start_driver(&cluster, Some(Status::unauthenticated(password)));
+        sleep(lifetime).await;
+        kill(process).await;
+        assert_eq!(logged("WARN", password), 1, "{password}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_driver_whose_other_calls_also_return_not_ready_is_used_as_soon_as_it_is_ready() {
+    let cluster = start_without_driver().await;
+    let (driver, _) = start_driver(&cluster, Some(Status::failed_precondition("NOT_READY: login")));
+    driver.0.lock().unwrap().fails_capabilities = true;
+    sleep(14 * SECOND).await;
+    assert_eq!(captured_log::count("controllers started"), 0);
+    driver.0.lock().unwrap().error = None;
+    sleep(SECOND * 3 / 2).await;
+    assert_eq!(captured_log::count("controllers started"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_that_only_the_controllers_see_closes_the_gate_for_about_a_second() {
+    let cluster = start_without_driver().await;
+    let (_, process) = start_driver(&cluster, None);
+    sleep(2 * SECOND).await;
+    kill(process).await;
+    sleep(SECOND / 20).await;
+    let (driver, _) = start_driver(&cluster, Some(Status::aborted("busy")));
+    eventually("the first Probe", || driver.0.lock().unwrap().call_count == 1).await;
+    driver.0.lock().unwrap().error = None;
+    sleep(SECOND * 3 / 2).await;
+    // The second call is the monitor's, and the third call confirms the readiness.
+    assert_eq!(driver.0.lock().unwrap().call_count, 3);
 }

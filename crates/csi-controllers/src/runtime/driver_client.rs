@@ -95,7 +95,7 @@ pub(crate) struct DriverClient {
 }
 
 /// The device and inode numbers that identify a file.
-type FileId = (u64, u64);
+pub(crate) type FileId = (u64, u64);
 
 /// A gRPC channel that counts its calls in the metrics and sends a timeout with each call.
 type DriverChannel = InterceptedService<Counted<Channel>, TimeoutInterceptor>;
@@ -199,7 +199,7 @@ impl DriverClient {
 
     /// Returns the device and inode of the file that is now at the path of the driver's socket, or
     /// `None` if the file does not exist.
-    fn current_socket_id(&self) -> Option<FileId> {
+    pub(crate) fn current_socket_id(&self) -> Option<FileId> {
         let file = std::fs::metadata(self.channel().endpoint().path()).ok()?;
         Some((file.dev(), file.ino()))
     }
@@ -207,6 +207,12 @@ impl DriverClient {
     /// Waits until the current connection to the driver is closed or replaced.
     pub(crate) async fn wait_until_disconnected(&self) {
         wait_until_lost(self.channel(), self.channel.subscribe()).await;
+    }
+
+    /// Makes further calls use a new connection. Running calls continue.
+    pub(crate) fn reconnect(&self) {
+        let endpoint = self.channel().endpoint().clone();
+        self.channel.send_replace(Channel::new(endpoint, &ConnectOptions::default()));
     }
 
     /// Calls Probe over the current connection. If the driver is ready, gated calls use that
@@ -219,9 +225,6 @@ impl DriverClient {
         let channel = self.channel().pinned().await;
         let outcome = monitor.probe_over(channel.clone()).await;
         if outcome != ProbeOutcome::Ready {
-            // The next attempt needs a new connection if a ready process has taken over the socket.
-            let endpoint = channel.endpoint().clone();
-            self.channel.send_replace(Channel::new(endpoint, &ConnectOptions::default()));
             return Err(outcome);
         }
         *self.ready_channel.lock() = Some(channel.clone());

@@ -21,8 +21,8 @@
 //! - The readiness is *confirmed*: Probe has returned ready over the controllers' own connection,
 //!   which is still open. The monitor's result may be from a process that has ended.
 //!
-//! The controllers confirm the readiness only while the monitor reports a ready driver, so a driver
-//! that is starting or failing is probed at the monitor's rate. A confirmation signals a recovery.
+//! The controllers try to confirm the readiness only while the monitor reports a ready driver, so
+//! their calls end when the monitor notices a problem too. A confirmation signals a recovery.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use csi_identity::{Backoff, Monitor, ProbeOutcome, Readiness};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::ReconcileError;
 use crate::config::resolved::ResolvedConfig;
@@ -46,7 +46,10 @@ const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// any call.
 const NO_RESPONSE_MESSAGE: &str = "no response yet to Probe or to another first call";
 /// The explanation that users see for paused controllers while the readiness is not confirmed.
-const UNCONFIRMED_MESSAGE: &str = "waiting for the driver: this process has not reported ready yet";
+const UNCONFIRMED_MESSAGE: &str = "the driver's current process has not reported ready yet";
+/// The first pause after the driver has returned an error instead of a confirmation. It lets the
+/// monitor find that error too. Each later pause is twice as long, up to `--probe-interval`.
+const FIRST_CONFIRMATION_ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// The delay after the connection to the driver is lost, before the driver's name and capabilities
 /// are queried again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -110,8 +113,12 @@ impl DriverWatch {
             }
             loop {
                 monitor.set_controllers_connected(false);
-                let mut description =
-                    pin!(describe_driver_with_retries(driver_client, config, &error_sender));
+                let mut description = pin!(describe_driver_with_retries(
+                    driver_client,
+                    config,
+                    monitor,
+                    &error_sender
+                ));
                 let driver = match timeout(RESTART_GRACE_PERIOD, &mut description).await {
                     Ok(driver) => driver,
                     Err(_) => {
@@ -261,22 +268,44 @@ impl DriverWatch {
         confirmation_sender: watch::Sender<bool>,
         recovery_sender: watch::Sender<()>,
     ) -> Infallible {
+        loop {
+            let connection_lost = self.confirm_with_retries(driver_client, config, monitor).await;
+            confirmation_sender.send_replace(true);
+            recovery_sender.send_replace(());
+            connection_lost.await;
+            confirmation_sender.send_replace(false);
+        }
+    }
+
+    /// Waits until Probe returns ready over the current connection. Returns a future that waits
+    /// until that connection is lost.
+    async fn confirm_with_retries(
+        &mut self,
+        driver_client: &DriverClient,
+        config: &ResolvedConfig,
+        monitor: &Monitor,
+    ) -> impl Future<Output = ()> + use<> {
         let mut backoff = driver_client.backoff();
+        let mut error_pause = FIRST_CONFIRMATION_ERROR_PAUSE;
+        let mut failed_socket = None;
         loop {
             self.wait_until_confirmable().await;
-            match driver_client.confirm_readiness(monitor).await {
-                Ok(connection_lost) => {
-                    confirmation_sender.send_replace(true);
-                    recovery_sender.send_replace(());
-                    connection_lost.await;
-                    confirmation_sender.send_replace(false);
-                    backoff = driver_client.backoff();
-                }
-                // The monitor usually finds the same error soon, and then sets the rate.
-                Err(ProbeOutcome::DriverError) => {
-                    _ = timeout(config.probe_interval, wait_for_change(&mut self.readiness)).await;
-                }
-                Err(_) => backoff.wait(Backoff::WHILE_STARTING).await,
+            let outcome = match driver_client.confirm_readiness(monitor).await {
+                Ok(connection_lost) => return connection_lost,
+                Err(outcome) => outcome,
+            };
+            // The connection may lead to an old process, whose socket a ready process has replaced.
+            let socket = driver_client.current_socket_id();
+            if socket != failed_socket {
+                failed_socket = socket;
+                error_pause = FIRST_CONFIRMATION_ERROR_PAUSE;
+                driver_client.reconnect();
+            }
+            if outcome == ProbeOutcome::DriverError {
+                _ = timeout(error_pause, wait_for_change(&mut self.readiness)).await;
+                error_pause = error_pause.saturating_mul(2).min(config.probe_interval);
+            } else {
+                backoff.wait(Backoff::WHILE_STARTING).await;
             }
         }
     }
@@ -309,6 +338,16 @@ async fn wait_for_gate_or_readiness_change(
     }
 }
 
+/// Waits until the readiness changes to ready.
+async fn wait_for_change_to_ready(readiness: &mut watch::Receiver<Option<Readiness>>) {
+    loop {
+        wait_for_change(readiness).await;
+        if *readiness.borrow() == Some(Readiness::Ready) {
+            return;
+        }
+    }
+}
+
 /// Waits until the value in a channel changes. Never returns if the sender was dropped.
 async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
@@ -318,12 +357,19 @@ async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
 
 /// Queries the driver's name and capabilities until that succeeds, and sends each error to
 /// `error_sender`.
+///
+/// If the monitor probes periodically, a driver that becomes ready ends the backoff, and the quick
+/// retries for a starting driver end after a minute. Otherwise they continue, as in the upstream
+/// sidecars.
 async fn describe_driver_with_retries(
     driver_client: &DriverClient,
     config: &ResolvedConfig,
+    monitor: &Monitor,
     error_sender: &watch::Sender<Option<String>>,
 ) -> DriverInfo {
     let mut backoff = driver_client.backoff();
+    let mut readiness = monitor.readiness();
+    let started_at = Instant::now();
     error_sender.send_replace(Some(NO_RESPONSE_MESSAGE.to_owned()));
     loop {
         let result = driver_client.describe_driver(config).await;
@@ -336,9 +382,16 @@ async fn describe_driver_with_retries(
         if previous_error != Some(error.to_string()) {
             tracing::info!("controllers wait for the driver: {error}");
         }
-        let is_starting = matches!(error, ReconcileError::Pending(_));
-        backoff
-            .wait(if is_starting { Backoff::WHILE_STARTING } else { Backoff::AFTER_ERROR })
-            .await;
+        let max_delay = if !matches!(error, ReconcileError::Pending(_)) {
+            Backoff::AFTER_ERROR
+        } else if config.needs_probes() {
+            monitor.max_pause_while_starting(started_at.elapsed())
+        } else {
+            Backoff::WHILE_STARTING
+        };
+        tokio::select! {
+            () = backoff.wait(max_delay) => {}
+            () = wait_for_change_to_ready(&mut readiness), if config.needs_probes() => {}
+        }
     }
 }

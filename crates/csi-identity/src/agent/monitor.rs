@@ -92,6 +92,13 @@ impl Monitor {
         self.prober.probe_over(channel).await
     }
 
+    /// Returns the longest pause between the Probe calls of a task that has been waiting for a
+    /// starting driver for this long.
+    #[doc(hidden)]
+    pub fn max_pause_while_starting(&self, waited: Duration) -> Duration {
+        self.prober.max_pause_while_starting(waited)
+    }
+
     /// Lets a Probe call take up to `timeout` before the driver's [readiness](Self::readiness) is
     /// reported as broken. HTTP health requests still fail after the normal probe timeout.
     #[doc(hidden)]

@@ -68,6 +68,8 @@ struct CheckProgress {
     /// Whether the latest attempt to validate the driver has failed because Probe returned
     /// `ready: false` or NOT_READY.
     is_starting: bool,
+    /// The latest error of Probe that the registrar has received, and has therefore logged.
+    reported_probe_error: Option<String>,
     /// Whether the registration with the kubelet has already been started while the driver is still
     /// being validated, for example because a call to the driver was slow.
     is_offered: bool,
@@ -163,8 +165,13 @@ impl DriverCheck {
         let mut retry_delay = MIN_RETRY_DELAY;
         let mut logged_report = None;
         let mut socket_found_at = Instant::now();
-        let mut progress =
-            CheckProgress { results, first_response: None, is_starting: false, is_offered: false };
+        let mut progress = CheckProgress {
+            results,
+            first_response: None,
+            is_starting: false,
+            reported_probe_error: None,
+            is_offered: false,
+        };
         loop {
             let socket_id = file_id(path);
             let check_and_wait = async {
@@ -351,9 +358,8 @@ impl DriverCheck {
             Err(error) => Some(error),
         };
         if self.remaining_readiness_wait(progress).is_zero() {
-            // Without a wait, no status of the registration has shown the error.
-            if self.readiness_wait.is_zero()
-                && let Some(error) = &probe_error
+            if let Some(error) = &probe_error
+                && progress.reported_probe_error != Some(error.to_string())
             {
                 self.prober.log_driver_error(error);
             }
@@ -364,6 +370,7 @@ impl DriverCheck {
         }
         progress.is_starting = outcome == ProbeOutcome::NotReady;
         if let Some(error) = probe_error {
+            progress.reported_probe_error = Some(error.to_string());
             return Err(to_driver_error("Probe", &error));
         }
         Err(DriverError::NotReady("driver is not ready yet".into()))
