@@ -19,7 +19,8 @@ POOL, NEW = ROOT / "var/lib/loop", ROOT / "mnt/new"
 
 def attempt(*arguments: Argument, **variables: Argument) -> subprocess.CompletedProcess[str]:
     """Runs loop-disk without a terminal, with further environment variables."""
-    command = ["env", *(f"{name}={value}" for name, value in variables.items()), SCRIPT, *arguments]
+    command = ["setsid", "--wait", "env", "--default-signal", *(f"{name}={value}" for name, value in variables.items())]
+    command += [str(argument) for argument in (SCRIPT, *arguments)]
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 

@@ -297,19 +297,28 @@ def test_a_failed_swap_can_be_undone(node, value, kind):
     assert node.read(node.write(volume, "tuesday")) == "tuesday"
 
 
-@pytest.mark.parametrize("kind", ["disk", "disk in a container", "bind mount", "directory"])
+@pytest.mark.parametrize("kind", ["disk", "bind mount", "directory"])
 def test_another_program_loses_no_write(node, kind):
     old, _, _ = start(node, kind)
     # A container reaches the disk through a mount of its own.
-    with ((old.path if kind == "disk in a container" else POOL) / "database").open("w") as file:
+    directory = {"disk": "", "bind mount": "k8s", "directory": POOL.relative_to(ROOT)}[kind]
+    with (old.path / directory / "database").open("w") as file:
         file.write("monday")
-        refuses("a program .*writes", *REPLACE)
+        refuses("a program writes.*database /proc", *REPLACE)
         file.write(" tuesday")
     loop_disk(*REPLACE)
     assert (POOL / "database").read_text() == "monday tuesday"
     # Only a whole disk turns read-only for everybody.
     write = subprocess.run(["touch", old.path / "late"], capture_output=True, check=False)
-    assert bool(write.returncode) == kind.startswith("disk")
+    assert bool(write.returncode) == (kind == "disk")
+
+
+def test_the_kernel_notices_a_writer_that_has_no_open_file_in_the_pool(node):
+    start(node)
+    with (POOL / "temporary").open("w"):
+        (POOL / "temporary").unlink()
+        refuses("cannot make .* read-only", *REPLACE)
+    loop_disk(*REPLACE)
 
 
 def test_a_container_that_writes_to_the_same_path_on_another_disk_does_not_count(node):
@@ -365,12 +374,13 @@ def test_a_disk_has_to_hold_the_whole_size_of_thick_volumes(node, thin):
     node.add_disk("var/lib/loop", size=1024 * MIB)
     node.start()
     volumes = [node.write(node.create(size=200 * MIB, thin=thin), "monday") for _ in range(3)]
-    for volume in volumes[1:]:
-        loop_disk("compact", image_of(volume))
     new = node.add_disk("mnt/new")
     if thin:
         loop_disk(*REPLACE)
     else:
+        # The data alone would fit.
+        for volume in volumes[1:]:
+            loop_disk("compact", image_of(volume))
         refuses(rf"needs 6\d\d MiB with its thick volumes, but {new.free() // MIB} MiB are free", *REPLACE)
         assert [file.name for file in NEW.iterdir()] == ["lost+found"] and not record_of(POOL).exists()
     assert node.read(volumes[2]) == "monday"
@@ -399,6 +409,57 @@ def test_an_unreadable_image_is_named_and_can_be_left_out(node, kind):
     assert f"left out: {image}" in loop_disk(*FINISH)
 
 
+@pytest.mark.parametrize("fate", ["lost", "left out"])
+def test_the_last_copy_of_an_image_is_kept_if_the_old_disk_cannot_supply_it_again(node, fate):
+    _, _, volume = start(node, "directory")
+    image, bad = image_of(volume), image_of(node.create())
+    refuses("cannot copy", *REPLACE, PATH=unreadable(bad))
+    flags = [f"--leave-out={file}" for file in ([bad] if fate == "lost" else [bad, image])]
+    if fate == "lost":
+        image.unlink()
+    [directory] = re.findall(r"(\S+) has earlier copies", loop_disk(*REPLACE, *flags))
+    assert os.listdir(f"{directory}/volumes") == [image.name]
+    loop_disk("restore", image, f"{directory}/volumes/{image.name}")
+    node.restart()
+    manual.confirm_as_advised(node, node.refusal(volume))
+    assert node.read(volume) == "monday"
+
+
+def test_finished_files_are_not_read_again_after_ctrl_c(node):
+    _, _, volume = start(node)
+    bad = image_of(node.create())
+    hang = f"truncate -s 1M {NEW}/volumes/{bad.name}; kill -INT 0"
+    hangs = path_with("cp", f'$REAL "$@"; [ "$1" = --version ] || {{ {hang}; }}')
+    refuses(f"interrupted at:\nvolumes/{bad.name}\n.*stays read-only", *REPLACE, PATH=hangs)
+    loop_disk(*REPLACE, f"--leave-out={bad}", PATH=unreadable(image_of(volume)))
+    node.restart()
+    manual.confirm_as_advised(node, node.refusal(volume))
+    assert node.read(volume) == "monday"
+
+
+def test_what_pods_have_written_to_an_incomplete_copy_is_not_overwritten(node):
+    old, new, volume = start(node)
+    refuses("cannot copy", *REPLACE, PATH=unreadable(image_of(node.create())))
+    reboot_with(node, new)
+    assert manual.confirm_as_advised(node, node.refusal(volume))
+    node.write(volume, "tuesday")
+    reboot_with(node, old, new)
+    for _ in range(2):
+        refuses(f"may have newer data.*{volume.name}", *REPLACE)
+    reboot_with(node, new)
+    assert node.read(volume) == "tuesday"
+
+
+def test_a_directory_on_a_read_only_disk_is_replaced_through_its_mount_point(node):
+    node.add_disk("var/lib")
+    _, _, volume = start(node, "directory")
+    linux.run("mount", "-o", "remount,ro", POOL.parent)
+    refuses("name its mount point", *REPLACE)
+    loop_disk("replace", POOL.parent, NEW)
+    node.restart()
+    assert node.read(volume) == "monday"
+
+
 def test_an_image_with_a_damaged_inode_can_be_left_out(node):
     old, new, volume = start(node)
     bad = node.create()
@@ -408,7 +469,7 @@ def test_an_image_with_a_damaged_inode_can_be_left_out(node):
     assert old.reconnect()
     old.mount(POOL)
     new.mount(NEW)
-    refuses(f"{bad.name}.img.*--leave-out", *REPLACE)
+    refuses(f"{bad.name}.img.*--leave-out", *REPLACE, code=2)
     loop_disk(*REPLACE, f"--leave-out={image_of(bad)}")
     node.start()
     manual.confirm_as_advised(node, node.refusal(volume))
