@@ -177,7 +177,7 @@ def test_a_restore_continues_once_its_copy_is_verified(operator, old_archive):
     assert objects() == ["pod/data", *ONLY_THE_PVC] and list(policies().values()) == ["Delete"]
 
 
-def test_a_pod_that_bypasses_the_scheduler_stops_the_restore(operator, old_archive):
+def test_an_empty_volume_that_a_pod_may_have_used_is_set_aside(operator, old_archive):
     start_pod("data")
     pod = api(f"{PODS}/data")
     stop_application()
@@ -187,8 +187,17 @@ def test_a_pod_that_bypasses_the_scheduler_stops_the_restore(operator, old_archi
         assert "these pods use" in operator.run(f"{RESTORE} --timeout=60s", 1)
     assert "deletionTimestamp" not in get("data")["metadata"] and list(policies().values()) == ["Retain"]
     stop_application()
+    operator.run("undo default/data", 1)
+    assert not objects() and list(policies().values()) == ["Retain"]
+
+    # The script is killed, and somebody deletes the pod that holds the application back.
+    with operator.before("state: unverified", 'real "$@"; kill -KILL 0'):
+        operator.run(RESTORE, -9)
+    kubectl("delete pod data-loop-copy")
     operator.run("undo default/data")
-    assert not objects() and not policies()
+    assert not objects() and list(policies().values()) == ["Retain"] * 2
+    for name in policies():
+        set_policy(name, "Delete")
 
 
 def test_volumes_that_were_set_aside_by_hand_stay(operator, old_archive):
@@ -330,7 +339,7 @@ def test_bad_arguments_and_missing_tools_change_nothing(operator):
         "finish data": "expected NAMESPACE/PVC",
         "finish default/data --size=1Gi": "finish does not take --size",
         "move default/data": "move needs --size",
-        "move default/data --size 1Gi": 'unexpected argument "--size"',
+        "move default/data --size 1Gi": "expected --size=VALUE",
         "move default/data --size=1": "expected a size",
         "move default/data --size=1Gi --timeout=0s": "expected a time",
         "move default/data --size=1Gi --class=absent": "StorageClass absent does not exist",

@@ -152,7 +152,7 @@ def test_a_pod_that_cannot_run_is_noticed_before_the_pvc_changes(operator):
         assert "exceeded quota" in operator.run(MOVE, code)
         kubectl("delete quota tight")
     assert "check --image" in operator.run(f"{MOVE} --image=busybox", 1)
-    assert "timed out waiting for pod" in operator.run(f"{MOVE} --node=absent --timeout=10s", 1)
+    assert "the node absent does not exist" in operator.run(f"{MOVE} --node=absent", 2)
     assert get("data")["metadata"]["uid"] == uid and policies() == {old: "Delete"}
 
 
@@ -161,6 +161,38 @@ def test_a_copy_that_differs_is_discarded(operator):
     with operator.before("--compare", "real exec data-loop-copy -- bash -c 'echo friday >/mnt/target/file'"):
         assert "cannot verify the copy" in operator.run(MOVE, 1)
     assert policies() == {old: "Delete"} and pv() == old
+
+
+def test_a_cut_connection_is_no_verified_copy(operator):
+    old = create_data()
+    with operator.before("--compare", "exit 0"):
+        assert "cannot verify the copy" in operator.run(MOVE, 1)
+    assert policies() == {old: "Delete"} and pv() == old
+
+
+def test_the_pvc_comes_back_after_a_closed_pipe_although_its_owner_is_gone(operator):
+    old = create_data()
+    uid = kubectl("create configmap owner -o jsonpath={.metadata.uid}")
+    owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid}
+    kubectl(f"patch pvc data --patch '{json.dumps({'metadata': {'ownerReferences': [owner]}})}'")
+    reader = 'while read -r line; do [[ $line != "creating a volume"* ]] || break; done'
+    with operator.before("state: unverified", "real delete configmap owner >/dev/null"):
+        operator.shell(f"set -o pipefail; ./loop-volume {MOVE} 2>&1 | {reader}", 1)
+    assert policies() == {old: "Delete"} and pv() == old
+    assert "ownerReferences" not in get("data")["metadata"]
+
+
+def test_an_outdated_copy_does_not_replace_the_original(operator):
+    old = create_data()
+    with operator.before("state: verified", 'real "$@"; kill -KILL 0'):
+        operator.run(MOVE, -9)
+    kubectl("delete pod,pvc --selector loop-volume/temporary")
+    give(old, "data")
+    assert "may be outdated" in operator.run(MOVE, 1)
+    operator.run(UNDO)
+    assert pv() == old
+    for name in policies():
+        set_policy(name, "Delete")
 
 
 def test_a_pvc_that_something_else_creates_or_uses_is_not_deleted(operator):
@@ -246,10 +278,11 @@ def test_finish_deletes_only_what_a_verified_copy_in_use_replaces(operator):
 
     give(new, "data")
     start_application()
+    set_policy(new, "Delete")
+    until("the provisioner holds the PV", lambda: len(volume_of("data")["metadata"]["finalizers"]) > 1, 60)
     kubectl(f"delete pv {new} --wait=false")
     refuses(f"the PV {new} of default/data is being deleted")
-    for name in (old, new):
-        set_policy(name, "Delete")
+    set_policy(old, "Delete")
 
 
 def test_undo_refuses_once_the_original_is_being_deleted(operator):
