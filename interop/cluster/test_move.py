@@ -198,7 +198,9 @@ def test_an_outdated_copy_does_not_replace_the_original(operator):
 def test_a_pvc_that_something_else_creates_or_uses_is_not_deleted(operator):
     old = create_data()
     start_pod("data")
-    (operator.home / "pod").write_text(json.dumps(api(f"{PODS}/data") | {"metadata": {"name": "data"}}))
+    pod = api(f"{PODS}/data")
+    pod |= {"metadata": {"name": "data"}, "spec": pod["spec"] | {"nodeName": None}}
+    (operator.home / "pod").write_text(json.dumps(pod))
     stop_application()
     with operator.before("loop-volume/state: original", "real create -f pod"):
         assert "these pods use" in operator.run(f"{MOVE} --timeout=30s", 1)
