@@ -32,10 +32,14 @@ def test_the_commands_of_the_page_run_as_printed(node):
         if block in unrun:
             unrun.remove(block)
 
-    for steps in ([0, 2, 1], [0]):
-        node.add_disk().mount(NEW)
-        for index in steps:
-            follow("Replace a disk", index)
+    node.add_disk().mount(NEW)
+    for index in (0, 2, 1):
+        follow("Replace a disk", index)
+    node.restart()
+    manual.confirm_as_advised(node, node.refusal(volume))
+    assert node.read(volume) == "monday"
+    node.add_disk().mount(NEW)
+    follow("Replace a disk", 0)
     node.restart()
     node.run_pod(volume, "tuesday")
     follow("Replace a disk", 1)
