@@ -1,7 +1,6 @@
 """What deploy/helm-keep-mounts lets Helm do, with a chart that has only a DaemonSet."""
 
 import json
-import shutil
 from itertools import count
 from pathlib import Path
 from tempfile import mkdtemp
@@ -296,7 +295,7 @@ def test_a_missing_tool_or_the_script_itself_as_helm_is_refused():
     release = Release(3)
     tools = release.directory / "tools"
     tools.mkdir()
-    (tools / "bash").symlink_to(shutil.which("bash", path=release.user.environment["PATH"]))
+    (tools / "bash").symlink_to(release.user.run("command -v bash").strip())
     release.stops(UNCHECKED, "cannot find helm", UPGRADE, f"PATH={tools}")
     (tools / "helm").symlink_to(SCRIPT)
     release.stops(UNCHECKED, "cannot find kubectl", UPGRADE, f"PATH={tools}")
