@@ -15,10 +15,11 @@ lint-features:
     cargo clippy --package csi-controllers --no-default-features --features k8s-openapi/v1_37 --locked -- --deny warnings
 
 tools := "scripts/book/run scripts/cli-reference scripts/imports scripts/repeat-tests"
-commands := "interop/run interop/bench interop/controllers/compare interop/controllers/run interop/disks/run interop/kernels interop/node_sidecars/compare interop/platforms/arm64 interop/platforms/nomad interop/upstream/run"
+commands := "interop/run interop/bench interop/controllers/compare interop/controllers/restarts interop/controllers/run interop/disks/run interop/kernels interop/node_sidecars/compare interop/platforms/arm64 interop/platforms/nomad interop/upstream/run"
 
-# The Python, and the tests of the release script; pyright needs the packages of interop/requirements.txt
+# The scripts, and the tests of the release script; pyright needs the packages of interop/requirements.txt
 scripts:
+    shellcheck deploy/helm-keep-mounts deploy/loop-disk deploy/loop-volume
     ruff check --config interop/pyproject.toml {{tools}}
     ruff check interop {{commands}}
     pyright --project interop
