@@ -13,9 +13,9 @@ from harness.cluster import ADDRESS, DATA, NODE, api, kubectl, shell, until
 from harness.loop_volume import (
     DESCRIBE,
     FILL,
-    IMAGE,
     PAGE,
     SSH_CONFIG,
+    TOOLS,
     Operator,
     add_class,
     create_data,
@@ -276,7 +276,7 @@ def test_the_clean_up_keeps_a_users_objects_of_the_same_name(operator):
 
 
 def test_the_pod_runs_on_a_tainted_node_under_a_quota_with_another_image(operator, old_archive, afterwards):
-    cluster.import_image("registry.invalid/tools:1", cluster.images[IMAGE][0])
+    cluster.import_image("registry.invalid/tools:1", TOOLS)
     add_class("other")
     create_data()
     kubectl(f"taint node {NODE} dedicated=database:NoSchedule")

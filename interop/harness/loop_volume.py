@@ -16,7 +16,8 @@ from harness.pages import ROOT, blocks
 from harness.workloads import create, execute, start_pod, wait_until_ready
 
 PAGE = ROOT / "docs/guides/loop-backup.md"
-IMAGE = "docker.io/library/debian:bookworm-slim"
+# What the script needs in its pod
+TOOLS = ["sleep", "bash", "sh", "tar", "gzip", "sync"]
 # The cluster has its own /run.
 SSH_CONFIG = Path("/run/backup-server/client")
 
@@ -65,7 +66,7 @@ class Operator:
     """A directory with the script from the driver's image. Its PATH has only what the script may need."""
 
     def __init__(self) -> None:
-        cluster.import_image(IMAGE, ["sleep", "bash", "sh", "tar", "gzip", "sync"])
+        cluster.import_image("docker.io/library/debian:bookworm-slim", TOOLS)
         self.home = Path(mkdtemp(dir=WORK))
         self.bin = self.home / "bin"
         self.bin.mkdir()
