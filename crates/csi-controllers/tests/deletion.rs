@@ -273,3 +273,17 @@ async fn a_kept_static_volume_does_not_count_as_waiting_after_an_api_error() {
     cluster.wait_for_event("VolumeKept", "The volume stays").await;
     assert!(!agent.get("/metrics").await.contains("csi_controller_waiting{"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_keeps_a_volume_whose_second_pv_its_new_watch_has_not_reported_yet() {
+    let cluster = TestCluster::start().await;
+    put_released_pv(&cluster, "a-released");
+    let metadata = json!({"finalizers": [FINALIZER], "annotations": {PROVISIONED_BY: DRIVER_NAME}});
+    cluster.api.patch(PVS, "a-released", &json!({"metadata": metadata}));
+    put_bound_pvc_and_pv(&cluster, "by-hand", "1Gi");
+    cluster.api.patch(PVS, "by-hand", &json!({"spec": {"csi": {"volumeHandle": "a-released"}}}));
+    cluster.api.stream_slowly(PVS);
+    cluster.run_controllers();
+    cluster.wait_for_event("PossibleLeak", "by-hand also refers").await;
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
+}

@@ -79,6 +79,8 @@ struct ApiServerState {
     ignores_streamed_lists: bool,
     /// The resource whose lists never get beyond their first object, if any.
     truncated_resource: Option<&'static str>,
+    /// The resource whose new watches send only the first existing object, if any.
+    slowly_streamed_resource: Option<&'static str>,
     /// The resources, API groups and API versions for which the server returns 404.
     missing_apis: Vec<&'static str>,
     /// The verb and resource of each received request, such as `POST persistentvolumes`.
@@ -304,6 +306,13 @@ impl FakeApiServer {
         self.lock().truncated_resource = Some(plural);
     }
 
+    /// Makes each new watch of one resource send only the first of the existing objects, as if the
+    /// other objects were still on their way.
+    pub(crate) fn stream_slowly(&self, plural: &'static str) {
+        self.ledger.expect("slow stream");
+        self.lock().slowly_streamed_resource = Some(plural);
+    }
+
     /// Removes an object, and reports its last stored version to the watches. The real API server
     /// does that when a client removes the last finalizer.
     pub(crate) fn remove(&self, plural: &str, name: &str) {
@@ -493,6 +502,10 @@ impl FakeApiServer {
         }
         if self.lock().truncated_resource == Some(&plural) {
             self.ledger.record("truncated list");
+            initial_events.truncate(1);
+        }
+        if self.lock().slowly_streamed_resource == Some(&plural) {
+            self.ledger.record("slow stream");
             initial_events.truncate(1);
         }
         let initial_lines = stream::iter(initial_events).map(|event| Ok(format!("{event}\n")));

@@ -155,6 +155,9 @@ impl<K: ApiObject> RunningWatch<K> {
         } else {
             None
         };
+        if self.version.is_none() && self.watch.initial_sync == InitialSync::Stream {
+            self.session.record_stream_start(self.watch.objects.plural());
+        }
         // A streaming watch falls back to a list only at the second refusal, because one transient
         // error must not make thousands of nodes list all objects.
         let needs_list = self.watch.initial_sync == InitialSync::List || self.stream_refusals >= 2;

@@ -46,13 +46,19 @@ struct PvReferenceState {
 
 /// The data that the provisioner keeps in memory about one PV: which volume the PV refers to, and
 /// whether the PV still needs that volume.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct IndexedPv {
     /// The hash of the PV's [normalized volume ID](disk_key).
     disk_hash: u64,
     /// Whether the PV's volume must be kept. False only for a released PV with the reclaim policy
     /// `Delete`.
     needs_volume: bool,
+    /// The [number of the stream](crate::api::watch::WatchSession::stream_number) that has reported
+    /// the PV last.
+    stream_number: u32,
+    /// Whether the watch has reported all PVs that existed before this version of the PV. That is
+    /// unknown when a stream reports the PV for the first time.
+    follows_older_pvs: bool,
 }
 
 impl PvReferenceState {
@@ -79,6 +85,7 @@ impl PvReferenceIndex {
         let index = Self::default();
         let state = Arc::clone(&index.0);
         let driver = Arc::clone(&context.driver);
+        let session = watches.session.clone();
         watches.pv_listeners.push(Box::new(move |event| {
             let mut state = state.lock();
             match event {
@@ -87,12 +94,18 @@ impl PvReferenceIndex {
                 }
                 Event::InitDone => state.is_listing = false,
                 Event::Apply(pv) | Event::InitApply(pv) => {
+                    let name_hash = hash_text(&pv.name_any());
+                    let stream_number = session.stream_number("persistentvolumes");
+                    let earlier_stream = state.pvs.get(&name_hash).map(|entry| entry.stream_number);
+                    let follows_older_pvs =
+                        stream_number == 0 || earlier_stream == Some(stream_number);
                     let entry = managed_volume_id(pv, &driver).map(|volume_id| {
                         let key = disk_key(&driver, &volume_id);
                         let disk_hash = hash_text(share_in_attributes(&driver, pv).unwrap_or(&key));
-                        IndexedPv { disk_hash, needs_volume: pv_needs_volume(pv) }
+                        let needs_volume = pv_needs_volume(pv);
+                        IndexedPv { disk_hash, needs_volume, stream_number, follows_older_pvs }
                     });
-                    state.set_pv(hash_text(&pv.name_any()), entry);
+                    state.set_pv(name_hash, entry);
                 }
                 Event::Delete(pv) => state.set_pv(hash_text(&pv.name_any()), None),
             }
@@ -111,8 +124,9 @@ impl PvReferenceIndex {
     /// all PVs.
     ///
     /// `Some(false)` requires that the watch has already reported the release of
-    /// `released_pv_name`. Events arrive in order, so the watch has then also reported every PV
-    /// that was created before that release.
+    /// `released_pv_name`. Changes arrive in order, so the watch has then also reported every PV
+    /// that was created before that release. That does not hold for the existing objects with which
+    /// the watch of a node begins.
     pub(super) fn may_be_shared(
         &self,
         driver: &DriverInfo,
@@ -124,9 +138,9 @@ impl PvReferenceIndex {
             return None;
         }
         let disk_hash = hash_text(&disk_key(driver, volume_id));
-        let released_entry = IndexedPv { disk_hash, needs_volume: false };
-        let watch_shows_release =
-            state.pvs.get(&hash_text(released_pv_name)) == Some(&released_entry);
+        let watch_shows_release = state.pvs.get(&hash_text(released_pv_name)).is_some_and(|pv| {
+            pv.disk_hash == disk_hash && !pv.needs_volume && pv.follows_older_pvs
+        });
         let is_only_pv = watch_shows_release && state.pv_counts.get(&disk_hash) == Some(&1);
         Some(!is_only_pv)
     }
@@ -277,8 +291,12 @@ mod tests {
             ("own", None, true),
             ("other", None, true),
         ] {
-            let entry = volume
-                .map(|(disk, needs_volume)| IndexedPv { disk_hash: hash_text(disk), needs_volume });
+            let entry = volume.map(|(disk, needs_volume)| IndexedPv {
+                disk_hash: hash_text(disk),
+                needs_volume,
+                stream_number: 0,
+                follows_older_pvs: true,
+            });
             references.0.lock().set_pv(hash_text(pv), entry);
             let is_shared = references.may_be_shared(&DriverInfo::example(), "disk", "own");
             assert_eq!(is_shared, Some(expected), "{pv}: {volume:?}");

@@ -11,6 +11,7 @@
 //! that case, only the next *resync*, in which a watch reads all its objects again, finds the
 //! missed changes.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -89,6 +90,8 @@ struct SessionState {
     check_requested: Notify,
     /// The time when a watch last completed a streamed list, or else the start of the session.
     last_streamed_list: Mutex<Instant>,
+    /// How often a watch has begun to stream the existing objects, by the name of its resource.
+    stream_counts: Mutex<HashMap<String, u32>>,
     /// The health of each registered watch.
     watch_health: Mutex<Vec<Weak<WatchHealth>>>,
 }
@@ -152,6 +155,7 @@ impl WatchSession {
             relist_signal: watch::Sender::default(),
             check_requested: Notify::new(),
             last_streamed_list: Mutex::new(Instant::now()),
+            stream_counts: Mutex::default(),
             watch_health: Mutex::default(),
         }))
     }
@@ -241,6 +245,19 @@ impl WatchSession {
     /// connection delivers current data.
     pub(super) fn record_streamed_list(&self) {
         *self.0.last_streamed_list.lock() = Instant::now();
+    }
+
+    /// Records that a watch with [`InitialSync::Stream`](super::InitialSync::Stream) begins to read
+    /// the existing objects of a resource.
+    pub(super) fn record_stream_start(&self, resource: &str) {
+        *self.0.stream_counts.lock().entry(resource.to_owned()).or_default() += 1;
+    }
+
+    /// Returns the number of the current stream of a resource such as `persistentvolumes`, or 0 if
+    /// that resource is only listed. A stream reports the existing objects in any order, and all
+    /// later changes after those objects.
+    pub(crate) fn stream_number(&self, resource: &str) -> u32 {
+        self.0.stream_counts.lock().get(resource).copied().unwrap_or_default()
     }
 
     pub(super) fn intervals(&self) -> WatchIntervals {
