@@ -43,7 +43,8 @@ use tokio::time::timeout;
 
 use self::connections::BusyFlag;
 pub(crate) use self::connections::bind;
-use crate::agent::prober::{NOT_READY_MESSAGE, Prober, is_alive, is_ready};
+use crate::agent::health_log::NOT_READY_MESSAGE;
+use crate::agent::prober::{Prober, is_alive, is_ready};
 use crate::agent::registration::registration_socket_name;
 use crate::{AgentOptions, AgentStatus, Metrics, RegistrationState};
 

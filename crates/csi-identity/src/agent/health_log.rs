@@ -8,7 +8,9 @@ use grpc_socket::ConnectError;
 
 use crate::CallError;
 use crate::agent::probe_schedule::ProbeOutcome;
-use crate::agent::prober::NOT_READY_MESSAGE;
+
+/// The description of a Probe response with `ready: false`. livenessprobe has the same message.
+pub(super) const NOT_READY_MESSAGE: &str = "driver responded but is not ready";
 
 /// What the log already says about the driver's health.
 #[derive(Debug, Default)]

@@ -35,9 +35,6 @@ use crate::{Backoff, CallError, Client, Metrics, Readiness, ReadinessHandle};
 /// the call failed.
 pub(crate) type SharedProbeResult = Result<bool, Arc<CallError>>;
 
-/// The description of a Probe response with `ready: false`. livenessprobe has the same message.
-pub(crate) const NOT_READY_MESSAGE: &str = "driver responded but is not ready";
-
 /// The age of the latest Probe result at which a scrape of `/metrics` starts a new Probe call.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(10);
 
