@@ -177,7 +177,7 @@ impl DriverWatch {
 
     /// Waits for a change in the driver's health: Probe reports other broken parts of the storage
     /// backend, or the driver's readiness changes or is confirmed while `--gate-on-readiness` is on.
-    /// Also returns when that setting is turned on or off.
+    /// Also returns when `--gate-on-readiness` is turned on or off.
     pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
             () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}

@@ -36,11 +36,11 @@ impl HealthLog {
             self.startup_error = None;
         }
         self.log_startup_error();
-        match (ProbeOutcome::of(result), result) {
-            (ProbeOutcome::NotReady, Err(_)) if is_new_driver => self.startup_error = error,
-            (ProbeOutcome::DriverError, _) => self.log_change(error, result),
-            _ if is_new_driver => {}
-            _ => self.log_change(error, result),
+        let outcome = ProbeOutcome::of(result);
+        if !is_new_driver || outcome == ProbeOutcome::DriverError {
+            self.log_change(error, result);
+        } else if outcome == ProbeOutcome::NotReady && result.is_err() {
+            self.startup_error = error;
         }
     }
 
