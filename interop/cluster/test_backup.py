@@ -183,6 +183,11 @@ def test_an_empty_volume_that_a_pod_may_have_used_is_set_aside(operator, old_arc
     stop_application()
     pod |= {"metadata": {"name": "data"}, "spec": pod["spec"] | {"nodeName": NODE}}
     (operator.home / "pod").write_text(json.dumps(pod))
+    api(PODS, pod)
+    output = operator.run(RESTORE, 1)
+    assert "these pods use" in output and "trying the pod" not in output
+    stop_application()
+
     with operator.before("state: unverified", "real create -f pod"):
         assert "these pods use" in operator.run(f"{RESTORE} --timeout=60s", 1)
     assert "deletionTimestamp" not in get("data")["metadata"] and list(policies().values()) == ["Retain"]
@@ -198,6 +203,15 @@ def test_an_empty_volume_that_a_pod_may_have_used_is_set_aside(operator, old_arc
     assert not objects() and list(policies().values()) == ["Retain"] * 2
     for name in policies():
         set_policy(name, "Delete")
+
+
+def test_a_pvc_that_appears_during_the_trial_stays(operator, old_archive):
+    spec = {"storageClassName": "loop", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    pvc = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": spec}
+    (operator.home / "pvc").write_text(json.dumps(pvc))
+    with operator.before("containerStatuses", "real create -f pvc"):
+        assert "already exists; add --replace" in operator.run(RESTORE, 1)
+    assert objects() == ONLY_THE_PVC and not policies()
 
 
 def test_volumes_that_were_set_aside_by_hand_stay(operator, old_archive):

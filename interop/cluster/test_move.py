@@ -54,7 +54,8 @@ def test_local_path_volume_moves_under_its_name(operator, local_path):
     execute("data", FILL)
     files, old = execute("data", DESCRIBE), pv()
     move, undo, finish = map(printed, ["2. Copy the files", "Roll back", "Delete a volume that was set aside"])
-    assert "these pods use" in operator.shell(move, 1)
+    output = operator.shell(move, 1)
+    assert "these pods use" in output and "trying the pod" not in output
     stop_application()
 
     # The user overlooks that the copy has failed.
@@ -219,7 +220,7 @@ def test_a_pvc_that_something_else_creates_or_uses_is_not_deleted(operator):
     assert "is not complete" in operator.run(f"{MOVE} --size=32Mi", 1)
     for command in (MOVE, UNDO):
         assert "something else has created" in operator.run(command, 1)
-    assert pv() == foreign
+    assert pv() == foreign and kubectl("get pv --selector loop-volume/state=verified -o name")
     set_policy(foreign, "Delete")
     kubectl("delete pvc data")
 

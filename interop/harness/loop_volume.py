@@ -45,7 +45,7 @@ case "$tool $*" in
     { echo "$*" | tr -d '\n'; head -n 1 answer; } | sed 's/pvc-[-0-9a-f]*//g' | md5sum >>changes
     request="$(tail -n 1 changes) $(grep -cxF "$(tail -n 1 changes)" changes)"
     grep -sqxF "$request" interrupted || echo "$request" | tee lost >>interrupted
-    exit 0
+    exec cat answer
 esac
 """
 NUMBER = 'read -r number <"$tool.count"; number=$((number + 1)); echo $number >"$tool.count"'
