@@ -63,10 +63,30 @@ def test_finish_tells_a_user_who_has_overlooked_a_refusal(node, refused):
     assert node.read(volume) == "tuesday"
 
 
-@pytest.mark.parametrize("damage", ["truncated", "random"])
-def test_a_restore_from_a_bad_backup_can_be_undone(node, damage):
+def test_a_truncated_backup_is_refused(node):
     volume, image, backup = start(node)
-    backup.write_bytes(backup.read_bytes()[:MIB] if damage == "truncated" else os.urandom(volume.size))
+    os.truncate(backup, MIB)
+    refuses(f"expected {volume.size} bytes, got {MIB}", "restore", image, backup)
+    refuses("cannot read", "restore", image, backup, code=2, PATH=path_with("sed", "exit 1"))
+    assert node.read(volume) == "tuesday" and not record_of(image).exists()
+
+
+def test_a_backup_from_before_an_expansion_is_restored_as_advised(node):
+    node.start()
+    volume = node.write(node.create(size=300 * MIB, fs="xfs", thin=True), "monday")
+    image, backup = image_of(volume), back_up(image_of(volume))
+    node.run_pod(volume, "tuesday")
+    node.client.expand(volume, 400 * MIB)
+    node.client.unmount(volume)
+    [advice] = re.findall("`(truncate .*)`", refuses("is incomplete", "restore", image, backup))
+    node.shell(advice)
+    loop_disk("restore", image, backup)
+    assert node.read(volume) == "monday"
+
+
+def test_a_restore_from_a_bad_backup_can_be_undone(node):
+    volume, image, backup = start(node)
+    backup.write_bytes(os.urandom(volume.size))
     loop_disk("restore", image, backup)
     assert node.refusal(volume)
     refuses("no pod runs", "finish", image)
@@ -95,7 +115,7 @@ def test_a_second_backup_can_be_tried_for_a_lost_image(node):
     volume, image, backup = start(node)
     image.unlink()
     bad = back_up(backup, "bad")
-    os.truncate(bad, MIB)
+    bad.write_bytes(os.urandom(volume.size))
     loop_disk("restore", image, bad)
     loop_disk("undo", image)
     refuses("no pod runs", "finish", image)
