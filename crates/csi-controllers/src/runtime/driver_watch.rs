@@ -175,9 +175,12 @@ impl DriverWatch {
         wait_for_change(&mut self.recoveries).await;
     }
 
-    /// Waits for a change in the driver's health: Probe reports other broken parts of the storage
-    /// backend, or the driver's readiness changes or is confirmed while `--gate-on-readiness` is on.
-    /// Also returns when `--gate-on-readiness` is turned on or off.
+    /// Waits until the driver's health or the readiness gate changes, which is one of these events:
+    ///
+    /// - Probe reports a different set of faults in the storage backend.
+    /// - The driver's readiness changes while `--gate-on-readiness` is on.
+    /// - The readiness of a new connection is confirmed, or a confirmed connection is lost.
+    /// - The `--gate-on-readiness` setting is turned on or off.
     pub(crate) async fn wait_for_health_change(&mut self) {
         tokio::select! {
             () = wait_for_gate_or_readiness_change(&mut self.gate_on_readiness, &mut self.readiness) => {}
