@@ -32,11 +32,14 @@ async fn fstrim_frees_disk_space_only_for_thin_volumes() {
         run("sync", &["--file-system", &staged]);
         let trim = command("fstrim").arg(&staged).output().unwrap();
         assert_eq!(trim.status.success(), thin, "{trim:?}; {OLD_KERNEL_HOLES}");
-        let allocated_bytes = allocated_bytes(&node, &volume);
-        assert!(
-            if thin { allocated_bytes < 16 * MIB } else { allocated_bytes >= 64 * MIB },
-            "{allocated_bytes}"
-        );
+        if thin {
+            // A thin volume is mounted with `discard`. ext4 discards the blocks of a deleted file
+            // in the background, and `fstrim` skips the blocks whose discard is still running.
+            wait_for("the space is freed", || allocated_bytes(&node, &volume) < 16 * MIB);
+        } else {
+            let allocated_bytes = allocated_bytes(&node, &volume);
+            assert!(allocated_bytes >= 64 * MIB, "{allocated_bytes}");
+        }
 
         // In this case, the kernel detaches the loop device while no driver is running.
         if is_killed {
