@@ -113,17 +113,39 @@ def test_way_back_after_two_attempts_with_a_wrong_image(helm, kind, afterwards):
 )
 def test_helm_4_switches_and_goes_back_after_a_change_by_hand(tool, change, afterwards):
     user = install_with_replicas(4, afterwards)
-    user.directory = ROOT / "deploy"
+    user.directory, old_roles = ROOT / "deploy", roles()
     for command, is_switched in [("upgrade", True), ("rollback", False)]:
         kubectl(change)
         changed = replicas_and_image()
         error = user.follow(f"{tool} {command}", fails=True)
         assert replicas_and_image() == changed != AS_IN_THE_CHART
-        user.follow(f"{tool} {command}", remedy_for(error))
-        assert replicas_and_image() == AS_IN_THE_CHART
+        for _ in range(2):
+            user.follow(f"{tool} {command}", remedy_for(error))
+            assert replicas_and_image() == AS_IN_THE_CHART
         expect_controllers(is_switched, command)
+
     # As the page says, because Helm compares the second rollback with the failed one
-    assert [role for role in roles() if "csi-identity:" in role]
+    assert roles() > old_roles
+    [name] = re.findall("`(csi-identity:.*?)`", section(ROOT / "docs/reference/rbac.md", "switch"))
+    name = name.replace("NAMESPACE:KIND:WORKLOAD", "storage:deployment:controller")
+    kubectl(f"delete clusterrole,clusterrolebinding {name}")
+    assert roles() == old_roles
+    expect_controllers(False, "without-roles")
+
+
+def test_way_back_after_helm_4_was_killed_in_a_forced_switch(afterwards):
+    user, old_roles = install_with_replicas(4, afterwards), roles()
+    kubectl(SCALE)
+    flag = remedy_for(user.follow("helm upgrade", fails=True))
+    is_applied = "[[ $(kubectl get $WORKLOAD -n $NAMESPACE -o yaml) == *$IMAGE* ]]"
+    user.follow("helm upgrade", f"{flag} --wait & until {is_applied}; do sleep 0.1; done; kill -KILL $!")
+    assert "STATUS: pending-upgrade" in user.run("helm status $RELEASE -n $NAMESPACE")
+
+    user.follow("helm rollback")
+    expect_controllers(False, "restored")
+    assert roles() == old_roles
+    user.follow("helm upgrade")
+    expect_controllers(True, "switched")
 
 
 def test_helm_4_keeps_a_change_by_hand_that_the_values_repeat(afterwards):
