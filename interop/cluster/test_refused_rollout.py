@@ -54,7 +54,7 @@ spec:
 """
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(1500)
 @pytest.mark.usefixtures("three_nodes")
 def test_a_refused_update_stays_on_one_node_for_five_minutes():
     """After each refusal, the kubelet doubles its pause before the next attempt, up to 122 s.
@@ -64,8 +64,9 @@ def test_a_refused_update_stays_on_one_node_for_five_minutes():
     import_images(["csi-identity:dev", OURS, UPSTREAM])
     apply("old")
     until("the drivers are registered on each node", lambda: set(registrations().values()) == {len(NODES)})
-    # An update replaces all pods at once that are not yet available.
-    until("all pods are available", lambda: all(map(is_available, DRIVERS)), 300)
+    # An update replaces all pods at once that are not yet available. Kubernetes counts them only every
+    # minReadySeconds, so a pod that became ready a second later than the others can be counted after twice that time.
+    until("all pods are available", lambda: all(map(is_available, DRIVERS)), 420)
 
     # The kubelet refuses a driver whose zone differs from the node's label.
     apply("new")
