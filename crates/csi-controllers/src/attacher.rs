@@ -477,7 +477,9 @@ fn check_pv_is_attachable(
         return Err(format!("PersistentVolume {name} is being deleted"));
     }
     if annotations::pv_has_other_disk(attachment, pv) {
-        let advice = "stop the pods that use it, so that Kubernetes deletes this VolumeAttachment";
+        let advice = "stop the pods that use it, so that Kubernetes deletes this VolumeAttachment; \
+                      before you scale a StatefulSet down, check that it has no \
+                      `whenScaled: Delete`, which deletes its volumes";
         return Err(format!("PersistentVolume {name} now refers to another disk; {advice}"));
     }
     Ok(())

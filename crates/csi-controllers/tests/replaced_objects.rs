@@ -125,6 +125,7 @@ async fn if_an_attached_pv_is_changed_to_another_driver_the_detach_uses_the_old_
     cluster.api.patch("persistentvolumes", "data", &json!({"spec": {"csi": csi}}));
     cluster.driver.detach_without_call("data");
     cluster.wait_for_event("AttachmentFailed", "now refers to another disk").await;
+    cluster.wait_for_event("AttachmentFailed", "`whenScaled: Delete`").await;
     assert_eq!(delete_attachment_and_wait(&cluster, "a").await, [["data", "id of node-1"]]);
     assert_eq!(cluster.driver.last_secrets()["password"], "secret");
 }

@@ -98,6 +98,10 @@ use crate::space::Ledgers;
 const LOOP_CHECK: &str = "loop devices";
 const LOOP_CONTROL: &str = "/dev/loop-control";
 
+/// The warning that ends each message in which the operator is told to stop a pod.
+const SCALING_WARNING: &str = "before you scale a StatefulSet down, check that it has no \
+                               `whenScaled: Delete`, which deletes its volumes";
+
 /// The flags that `-h` shows.
 const EVERYDAY_FLAGS: [&str; 9] = [
     "endpoint",

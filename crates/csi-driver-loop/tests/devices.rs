@@ -44,6 +44,7 @@ async fn an_image_that_was_replaced_while_in_use_stays_blocked_after_its_device_
     replace_image(&node, &volume);
     restart(&mut node).await;
     assert_refused(&mut node, &volume, "save the data from its pod").await;
+    assert_refused(&mut node, &volume, "`whenScaled: Delete`").await;
 
     node.unstage(&volume).await.unwrap();
     wait_for("the device is detached", || node.devices().is_empty());

@@ -31,6 +31,7 @@ use tonic::Status;
 use super::OpenPool;
 use super::copy::data_bytes;
 use super::index::{AttachState, LastWriter};
+use crate::SCALING_WARNING;
 use crate::disk_check::observation::DiskObservation;
 use crate::host_mounts::PinnedPath;
 use crate::images::{Image, ImageKind, ImageState};
@@ -114,12 +115,15 @@ impl OpenPool {
         if self.index.attach_state(volume) != AttachState::Unconfirmed {
             return Ok(());
         }
-        let first_steps =
-            if is_still_attached { "save the data from its pod, stop the pod, and " } else { "" };
+        let mut advice = format!("run `csi-driver-loop confirm-disk {}` to use it", self.name);
+        if is_still_attached {
+            advice = format!(
+                "save the data from its pod, stop the pod, and {advice}; {SCALING_WARNING}"
+            );
+        }
         Err(Status::unavailable(format!(
             "the image of {volume} was moved or replaced while in use, so the driver cannot tell \
-             whether it is up to date; {first_steps}run `csi-driver-loop confirm-disk {}` to use it",
-            self.name
+             whether it is up to date; {advice}"
         )))
     }
 

@@ -8,6 +8,7 @@
 //! description of a disk that the node saves next to the driver's socket, including the list of the
 //! disk's images. A disk is *absent* if it has a record, but no open pool uses it.
 
+use crate::SCALING_WARNING;
 use crate::disk_check::records::DiskRecord;
 use crate::image_id::ImageId;
 use crate::images::{ImageState, SizeAndTime};
@@ -129,7 +130,10 @@ fn decide_with_one_copy(
     let advice = if let Some(disk) = newer_on_absent_disk {
         disk.reason.clone()
     } else if let Some(RemovedImage { pool, .. }) = newer_in_former_pool {
-        format!("stop its pods, and run `csi-driver-loop confirm-disk {pool}` to use it")
+        format!(
+            "stop its pods, and run `csi-driver-loop confirm-disk {pool}` to use it; \
+             {SCALING_WARNING}"
+        )
     } else {
         return LookupOutcome::Found;
     };
@@ -252,5 +256,16 @@ mod tests {
             };
             assert_eq!([None, Some("fast-1")].map(outcome), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn the_advice_to_stop_the_pods_of_a_moved_image_warns_of_scaling_down() {
+        let results = SearchResults {
+            copies: vec![ImageCopy { pool: "slow", size_and_time: None }],
+            removed: vec![RemovedImage { pool: "fast", last_state: ImageState::Attached }],
+            ..SearchResults::default()
+        };
+        let outcome = format!("{:?}", decide_with_one_copy(&results.copies[0], KEY, &[], &results));
+        assert!(outcome.contains("stop its pods") && outcome.contains("whenScaled"), "{outcome}");
     }
 }

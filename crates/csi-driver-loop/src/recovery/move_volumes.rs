@@ -17,6 +17,7 @@ use super::cluster_state::{
 };
 use super::object::{ApiObject, MANAGED_BY, ObjectKind, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan, Step};
+use crate::SCALING_WARNING;
 
 /// The annotation that stores the original reclaim policy of a PV. The command `move-volumes`
 /// temporarily sets the policy to Retain while it deletes and recreates the PV.
@@ -209,8 +210,7 @@ fn check_no_pod_on_node(cluster: &ClusterState, pvc: &ApiObject, node: &str) -> 
         let has_finished = ["Succeeded", "Failed"].contains(&pod.string_at("/status/phase"));
         if pod.string_at("/spec/nodeName") == node && cluster.has_node(node) && !has_finished {
             return Err(format!(
-                "{} uses it on {node}; stop that pod first, but do not scale down a StatefulSet \
-                 that has `whenScaled: Delete`, which deletes its volumes",
+                "{} uses it on {node}; stop that pod first; {SCALING_WARNING}",
                 pod.key()
             ));
         }
