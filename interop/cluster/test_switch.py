@@ -148,6 +148,22 @@ def test_way_back_after_helm_4_was_killed_in_a_forced_switch(afterwards):
     expect_controllers(True, "switched")
 
 
+def test_a_forced_rollback_of_helm_4_can_be_repeated_after_it_was_killed(afterwards):
+    user = install_with_replicas(4, afterwards)
+    user.follow("helm upgrade")
+    expect_controllers(True, "switched")
+    kubectl(SCALE)
+    flag = remedy_for(user.follow("helm rollback", fails=True))
+    is_applied = "[[ $(kubectl get $WORKLOAD -n $NAMESPACE -o yaml) != *$IMAGE* ]]"
+    user.follow("helm rollback", f"{flag} --wait & until {is_applied}; do sleep 0.1; done; kill -KILL $!")
+    assert "STATUS: pending-rollback" in user.run("helm status $RELEASE -n $NAMESPACE")
+
+    user.follow("helm rollback", flag)
+    assert "STATUS: deployed" in user.run("helm status $RELEASE -n $NAMESPACE")
+    assert replicas_and_image() == AS_IN_THE_CHART
+    expect_controllers(False, "restored")
+
+
 def test_helm_4_keeps_a_change_by_hand_that_the_values_repeat(afterwards):
     user = install_with_replicas(4, afterwards)
     kubectl(SCALE)
