@@ -97,6 +97,15 @@ class Release:
         self.write(f"plugins/{name}/run", script).chmod(0o755)
         self.user.environment["HELM_PLUGINS"] = str(self.directory / "plugins")
 
+    def add_conflict(self, flags=""):
+        """Adds a ConfigMap in an upgrade, and changes it by hand, so that Helm 4 fails to apply it again."""
+        self.write("chart/templates/map.yaml", "{apiVersion: v1, kind: ConfigMap, metadata: {name: map}, data: {a: b}}")
+        self.accepts(f"{UPGRADE} {flags}")
+        kubectl("patch configmap map --namespace=storage --patch 'data: {a: c}'")
+
+    def statuses(self):
+        return [it["status"] for it in json.loads(self.user.run("helm history acme -n storage --output=json"))]
+
     def replace_pod(self):
         kubectl("delete pods --all --namespace=storage")
         until("the new pod is counted", lambda: api(DAEMONSET)["status"].get("updatedNumberScheduled"), 60)
@@ -167,6 +176,39 @@ def test_the_automatic_rollback_after_a_failure_is_checked(helm):
     release.stops(AT_RISK, f"omit {flag.split()[0]}, whose rollback", f"{upgrade} {flag} --timeout=10s")
     release.accepts(upgrade)
     release.accepts(f"{upgrade} {NEW_POD} {flag}")
+
+
+def test_the_automatic_rollback_is_checked_against_the_revision_that_helm_chooses():
+    release = Release(4, ON_DELETE)
+    release.add_conflict(ON_DELETE)
+    release.user.run(f"{SCRIPT} {UPGRADE} --set strategy=RollingUpdate", fails=True)
+    release.user.run(f"{SCRIPT} rollback acme 2 -n storage", fails=True)
+    assert release.statuses() == ["superseded", "deployed", "superseded", "failed"]
+    upgrade = f"{UPGRADE} {NEW_POD} {ON_DELETE} --force-conflicts"
+    release.stops(AT_RISK, "omit --rollback-on-failure", f"{upgrade} --rollback-on-failure --wait=legacy")
+    release.accepts(upgrade)
+
+
+@pytest.mark.parametrize("command", ["rollback acme 3 -n storage", f"{UPGRADE} {NEW_POD} --rollback-on-failure"])
+def test_a_failed_rollback_does_not_block_a_harmless_command(command):
+    release = Release(4)
+    release.user.run(f"helm {UPGRADE} {NEW_POD}")
+    kubectl("rollout status daemonset/node --namespace=storage --timeout=60s")
+    release.add_conflict(NEW_POD)
+    release.user.run(f"{SCRIPT} rollback acme 3 -n storage", fails=True)
+    assert "deployed" not in release.statuses()
+    release.stops(AT_RISK, CHANGED, f"{ROLLBACK} --force-conflicts")
+    release.accepts(f"{command} --force-conflicts")
+
+
+@both_helms
+def test_an_installation_that_can_overwrite_a_daemonset_is_refused(helm):
+    release = Release(helm)
+    release.user.run(f"helm {UPGRADE} --set strategy=Unknown", fails=True)
+    for flag in ("--replace", "--take-ownership"):
+        release.stops(UNCHECKED, "upgrade --install", f"install acme ./chart -n storage {NEW_POD} {flag}")
+    release.accepts(f"{UPGRADE} --install --reset-values")
+    assert "STATUS" in release.user.run(f"{SCRIPT} install other ./chart -n storage --set name= --dry-run=client")
 
 
 def test_force_conflicts_does_not_remove_a_node_selector_that_was_added_by_hand():
