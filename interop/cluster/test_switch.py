@@ -23,6 +23,7 @@ from harness.workloads import count, create, execute, start_pod, wait_until_read
 pytestmark = pytest.mark.usefixtures("viewer")
 
 PAGE = ROOT / "docs/guides/switch.md"
+TROUBLESHOOTING = ROOT / "docs/guides/troubleshooting.md"
 # The file stays open, so that it does not come back when the test deletes it.
 ABSENT_DRIVER = scripted.Driver.manifest.replace("scripted", "absent")
 WRITE = "i=0; while true; do i=$((i + 1)); echo $i; sleep 0.1; done > /data/count"
@@ -30,6 +31,23 @@ CONTROLLER = "/apis/apps/v1/namespaces/storage/deployments/controller"
 # Scaling to 0 would cause no conflict.
 SCALE = "scale deployment/controller --namespace=storage --replicas=2"
 SET_IMAGE = "set image deployment/controller --namespace=storage driver=localhost:1/hotfix:1"
+DATABASE = """\
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  replicas: {{ .Values.databases | default 1 }}
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Delete}
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers: [{name: main, image: busybox, imagePullPolicy: Never, command: [sleep, infinity]}]
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec: {accessModes: [ReadWriteOnce], storageClassName: scripted, resources: {requests: {storage: 1Gi}}}
+"""
 AS_IN_THE_CHART = (1, "example.org/scripted-driver:1")
 
 
@@ -170,6 +188,38 @@ def test_helm_4_keeps_a_change_by_hand_that_the_values_repeat(afterwards):
     user.follow("helm upgrade", fails=True)
     user.follow("helm upgrade", "--set replicas=2")
     assert replicas_and_image()[0] == 2 and IMAGE in str(api(CONTROLLER)["spec"])
+
+
+@pytest.mark.needs_kubernetes("1.27", reason="the PVC retention policy of StatefulSets")
+@pytest.mark.parametrize("helm", [3, 4])
+def test_a_statefulset_that_was_scaled_up_by_hand_keeps_its_pvcs_in_a_switch_and_on_the_way_back(helm, afterwards):
+    for heading in ("3. Switch", "5. Go back"):
+        assert "#stop-an-application-without-losing-its-volumes" in section(PAGE, heading).split("```")[0]
+    user = install_with_replicas(helm, afterwards)
+    (Path(user.environment["CHART"]) / "templates/db.yaml").write_text(DATABASE)
+    without_post_renderer = "helm upgrade $RELEASE $CHART -n $NAMESPACE --reuse-values"
+    user.run(without_post_renderer)
+    user.environment["REVISION"] = "2"
+
+    def claims():
+        kubectl("rollout status statefulset/db --namespace=storage --timeout=120s")
+        found = api("/api/v1/namespaces/storage/persistentvolumeclaims")["items"]
+        return {it["metadata"]["uid"] for it in found if "deletionTimestamp" not in it["metadata"]}
+
+    for replicas, command, is_switched in [(2, "helm upgrade", True), (3, "helm rollback", False)]:
+        kubectl(f"scale statefulset/db --namespace=storage --replicas={replicas}")
+        old_claims = claims()
+        if helm == 4:
+            error = user.follow(command, fails=True)
+            [field] = re.findall(r"the error lists `(.*?)` of a StatefulSet, do not force", TROUBLESHOOTING.read_text())
+            assert field in error and "StatefulSet" in error
+        if is_switched:
+            user.follow(command, f"--set databases={replicas}")
+        else:
+            user.run(f"{without_post_renderer} --set databases={replicas}")
+        expect_controllers(is_switched, f"with-{replicas}")
+        assert claims() == old_claims and len(old_claims) == replicas
+    kubectl("delete statefulset/db --namespace=storage --cascade=foreground --timeout=90s")
 
 
 @pytest.mark.parametrize("helm", [3, 4])
