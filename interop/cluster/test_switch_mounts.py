@@ -202,13 +202,24 @@ def test_a_failed_rollback_does_not_block_a_harmless_command(command):
 
 
 @both_helms
-def test_an_installation_that_can_overwrite_a_daemonset_is_refused(helm):
-    release = Release(helm)
+def test_an_installation_that_replaces_a_release_is_checked(helm):
+    release, install = Release(helm, NEW_POD), "install acme ./chart -n storage --replace"
     release.user.run(f"helm {UPGRADE} --set strategy=Unknown", fails=True)
-    for flag in ("--replace", "--take-ownership"):
-        release.stops(UNCHECKED, "upgrade --install", f"install acme ./chart -n storage {NEW_POD} {flag}")
-    release.accepts(f"{UPGRADE} --install --reset-values")
-    assert "STATUS" in release.user.run(f"{SCRIPT} install other ./chart -n storage --set name= --dry-run=client")
+    release.stops(AT_RISK, CHANGED, f"{install} --set pod.hostname=other")
+    release.stops(AT_RISK, CHANGED, install)
+    release.accepts(f"{install} {NEW_POD}")
+
+    release.user.run("helm uninstall acme -n storage --keep-history --cascade=foreground --wait")
+    assert "STATUS: deployed" in release.user.run(f"{SCRIPT} {install}")
+
+
+@both_helms
+def test_an_installation_that_takes_over_a_daemonset_is_checked(helm):
+    release, install = Release(helm), "install other ./chart -n storage --take-ownership"
+    release.stops(AT_RISK, CHANGED, f"{install} {NEW_POD}")
+    old_pods = node_pods()
+    assert "STATUS: deployed" in release.user.run(f"{SCRIPT} {install}")
+    assert node_pods() == old_pods
 
 
 def test_force_conflicts_does_not_remove_a_node_selector_that_was_added_by_hand():
