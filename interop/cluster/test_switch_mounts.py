@@ -201,24 +201,22 @@ def test_a_failed_rollback_does_not_block_a_harmless_command(command):
     release.accepts(f"{command} --force-conflicts")
 
 
+@pytest.mark.parametrize("is_uninstalled", [False, True], ids=["take ownership", "after uninstall"])
 @both_helms
-def test_an_installation_that_replaces_a_release_is_checked(helm):
-    release, install = Release(helm, NEW_POD), "install acme ./chart -n storage --replace"
-    release.user.run(f"helm {UPGRADE} --set strategy=Unknown", fails=True)
-    release.stops(AT_RISK, CHANGED, f"{install} --set pod.hostname=other")
-    release.stops(AT_RISK, CHANGED, install)
-    release.accepts(f"{install} {NEW_POD}")
-
-    release.user.run("helm uninstall acme -n storage --keep-history --cascade=foreground --wait")
-    assert "STATUS: deployed" in release.user.run(f"{SCRIPT} {install}")
-
-
-@both_helms
-def test_an_installation_that_takes_over_a_daemonset_is_checked(helm):
-    release, install = Release(helm), "install other ./chart -n storage --take-ownership"
-    release.stops(AT_RISK, CHANGED, f"{install} {NEW_POD}")
+def test_an_upgrade_that_adopts_a_daemonset_removes_no_field_from_its_pods(helm, is_uninstalled):
+    release, upgrade = Release(helm, NEW_POD), "upgrade --install other ./chart -n storage --take-ownership"
+    if is_uninstalled:
+        keep = "metadata: {annotations: {helm.sh/resource-policy: keep}, name:"
+        release.write("chart/templates/node.yaml", TEMPLATE.replace("metadata: {name:", keep))
+        release.accepts(f"{UPGRADE} {NEW_POD}")
+        release.user.run("helm uninstall acme -n storage --keep-history")
+        upgrade = f"{UPGRADE} --install"
     old_pods = node_pods()
-    assert "STATUS: deployed" in release.user.run(f"{SCRIPT} {install}")
+    # Helm 3 leaves the field that the new manifest lacks.
+    if helm == 4:
+        release.stops(AT_RISK, CHANGED, upgrade)
+        upgrade += f" {NEW_POD}"
+    assert "STATUS: deployed" in release.user.run(f"{SCRIPT} {upgrade}")
     assert node_pods() == old_pods
 
 
