@@ -1,5 +1,6 @@
 """Runs deploy/loop-disk, and the commands that the driver's error messages give to an administrator."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -38,6 +39,12 @@ def refuses(reason: str, *arguments: Argument, code: int = 1, **variables: Argum
     if ended.returncode != code or not re.search(reason, ended.stderr, re.DOTALL):
         raise Failure(f"expected exit code {code} and {reason!r}, got {ended}")
     return ended.stderr
+
+
+def run_release(release: str, *arguments: Argument, **variables: str) -> int:
+    """Runs the loop-disk of a released commit, and returns its exit code."""
+    command = ["setsid", "--wait", "bash", "-c", pages.released_script(release, "loop-disk"), "loop-disk"]
+    return subprocess.run([*command, *arguments], env=os.environ | variables, check=False).returncode
 
 
 def path_with(program: str, script: str) -> str:

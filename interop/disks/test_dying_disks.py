@@ -3,14 +3,13 @@
 import filecmp
 import os
 import re
-import subprocess
 
 import pytest
 
 from disks import linux, manual
 from disks.host import ROOT
 from disks.linux import MIB
-from disks.manual import NEW, POOL, attempt, image_of, loop_disk, path_with, record_of, refuses
+from disks.manual import NEW, POOL, attempt, image_of, loop_disk, path_with, record_of, refuses, run_release
 from disks.node import overwrite
 from harness import pages
 
@@ -186,20 +185,15 @@ def test_a_complete_copy_replaces_a_disk_that_has_died_before_the_swap(node):
     assert POOL.samefile(new.path) and node.read(volume) == "monday"
 
 
-def run_release(*arguments, **variables):
-    """Runs the first released loop-disk, and returns its exit code."""
-    command = ["setsid", "--wait", "bash", "-c", pages.released_script("dc1174ef", "loop-disk"), "loop-disk"]
-    return subprocess.run([*command, *arguments], env=os.environ | variables, check=False).returncode
-
-
+@pytest.mark.parametrize("release", ["dc1174ef", "3aa99bf5"])
 @pytest.mark.parametrize("step", ["continue", "undo", "finish"])
-def test_a_replace_of_the_first_release_goes_on(node, step):
+def test_a_replace_of_an_earlier_release_goes_on(node, release, step):
     old, new, volume = start(node)
     if step == "continue":
-        assert run_release(*REPLACE, PATH=path_with(*ENDINGS["SIGKILL"]))
+        assert run_release(release, *REPLACE, PATH=path_with(*ENDINGS["SIGKILL"]))
         loop_disk(*REPLACE)
     else:
-        assert run_release(*REPLACE) == 0
+        assert run_release(release, *REPLACE) == 0
     if step == "undo":
         node.stop()
         refuses("the old disk .* is not mounted", *UNDO)
@@ -219,7 +213,7 @@ def test_a_restore_of_the_first_release_goes_on(node, step):
     image, backup = image_of(volume), ROOT / image_of(volume).name
     linux.run("cp", image, backup)
     node.write(volume, "tuesday")
-    assert run_release("restore", image, backup, PATH=path_with("mv", '$REAL "$@"; kill -KILL 0'))
+    assert run_release("dc1174ef", "restore", image, backup, PATH=path_with("mv", '$REAL "$@"; kill -KILL 0'))
     loop_disk(*(("undo", image) if step == "undo" else ("restore", image, backup)))
     file = node.client.mount(volume)
     loop_disk("finish", image)
