@@ -1,13 +1,14 @@
 """Simulates a node's disk with a loop device that is backed by a file in memory."""
 
 import itertools
+import mmap
 import os
 import re
 from contextlib import suppress
 from pathlib import Path
 
 from disks import linux
-from disks.linux import MIB
+from disks.linux import GIB, MIB
 from disks.waiting import soon
 
 FILE_SYSTEMS = ("ext4", "xfs", "btrfs")
@@ -25,12 +26,12 @@ class Disk:
     The disk has its own mount at `path`, so the test can access its files even if the node has not mounted it.
     """
 
-    def __init__(self, fs: str, size: int) -> None:
+    def __init__(self, fs: str, size: int, storage: Path = Path("/dev/shm")) -> None:
         self.fs, self.name = fs, f"disk-{next(NUMBERS)}"
         self.path = Path("/run/disks", self.name)
         self.is_dead = False
         # O_TMPFILE creates the backing file without a name, so a killed test cannot leave the file behind.
-        self.file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+        self.file = os.open(storage, os.O_TMPFILE | os.O_RDWR, 0o600)
         os.ftruncate(self.file, size)
         linux.run(f"mkfs.{fs}", "-q", *MKFS_OPTIONS[fs], f"/proc/{os.getpid()}/fd/{self.file}")
         self.path.mkdir(parents=True)
@@ -140,3 +141,40 @@ class Disk:
     def _unmount(self) -> None:
         if linux.mounts_below(self.path):
             linux.unmount(self.path)
+
+
+class ThinDisk(Disk):
+    """A disk on storage that can run full, as a thin LVM volume can. Writes of new data then fail in the background."""
+
+    def __init__(self, fs: str, size: int) -> None:
+        self.storage = Path(f"/run/storage-{next(NUMBERS)}")
+        self.storage.mkdir()
+        linux.mount("tmpfs", self.storage, "tmpfs")
+        super().__init__(fs, size, self.storage)
+        os.posix_fallocate(self.file, 0, size)
+        self._release_data_blocks()
+
+    def limit_command(self, free: int) -> str:
+        """Returns a shell command that leaves the storage this many free bytes."""
+        used = f"$(df --output=used -B1 {self.storage} | tail -1)"
+        return f"mount -o remount,size=$(({used} + {free})) {self.storage}"
+
+    def close(self) -> None:
+        # XFS retries a failed write of metadata until it succeeds.
+        linux.run("sh", "-c", self.limit_command(GIB))
+        super().close()
+        linux.unmount(self.storage)
+
+    def _release_data_blocks(self) -> None:
+        """Frees the storage of all blocks that files can get. A lost journal block would stop the file system."""
+        block, filler = os.urandom(4096), self.path / "filler"
+        with suppress(OSError), filler.open("wb") as file:
+            while True:
+                file.write(block * 256)
+        linux.sync(self.path)
+        filler.unlink()
+        linux.sync(self.path)
+        with mmap.mmap(self.file, 0) as blocks:
+            for offset in range(0, len(blocks), len(block)):
+                if blocks[offset : offset + len(block)] == block:
+                    blocks.madvise(mmap.MADV_REMOVE, offset, len(block))

@@ -1,0 +1,140 @@
+"""Repeats `loop-disk replace` after the new disk has lost writes. No driver runs, so the image has random bytes."""
+
+import filecmp
+import re
+from pathlib import Path
+
+import pytest
+
+from disks import linux
+from disks.disk import FILE_SYSTEMS, ThinDisk
+from disks.linux import GIB, MIB
+from disks.manual import NEW, POOL, SCRIPT, attempt, path_with, refuses, run_release
+from disks.node import overwrite
+
+REPLACE = ("replace", POOL, NEW)
+IMAGE, METADATA = "volumes/pvc-1.img", "volumes/pvc-1.json"
+# Small enough for one extent. ext4 turns read-only if it loses a block that lists further extents.
+SIZE = 8 * MIB
+LOST = f"{NEW} may have lost writes"
+
+
+@pytest.fixture
+def old(node):
+    disk = node.add_disk("var/lib/loop")
+    (POOL / "lost+found").rmdir()
+    (POOL / "volumes").mkdir()
+    overwrite(POOL / IMAGE, SIZE)
+    # A smaller file could fit in a gap between the file system's own blocks, which never fail.
+    (POOL / METADATA).write_text("{}" + " " * MIB)
+    return disk
+
+
+@pytest.fixture(params=FILE_SYSTEMS)
+def new(node, request):
+    disk = ThinDisk(request.param, 320 * MIB)
+    node.disks.append(disk)
+    disk.mount(NEW)
+    return disk
+
+
+def cp_with(before=":", after=":"):
+    """Returns a PATH in which these commands run around the copy."""
+    return path_with("cp", f'[ "$1" = --archive ] || exec $REAL "$@"; {before}; $REAL "$@" || exit; {after}')
+
+
+def fill(new, free=MIB):
+    """Returns a command that fills the storage, once the directory for the copies is safe on the disk."""
+    return f"mkdir -p {NEW}/volumes; fsfreeze --freeze {NEW}; fsfreeze --unfreeze {NEW}; {new.limit_command(free)}"
+
+
+def assert_swapped_with_the_right_data(node, old, new):
+    """Repairs the storage, repeats the command, and compares what the disks have after a reboot."""
+    node.shell(new.limit_command(GIB))
+    runs = [attempt(*REPLACE) for _ in range(2)]
+    node.reboot()
+    for name in (IMAGE, METADATA):
+        assert filecmp.cmp(old.path / name, new.path / name, shallow=False), (name, runs)
+    assert all("swapped" in run.stdout for run in runs), runs
+
+
+def test_a_copy_with_lost_writes_is_set_aside_and_made_again(node, old, new):
+    error = refuses("error syncing", *REPLACE, PATH=cp_with(before=fill(new)))
+    assert_swapped_with_the_right_data(node, old, new)
+    assert LOST in error and list(new.path.glob(f"*.rescued/{IMAGE}"))
+
+
+def test_writes_that_a_continued_copy_loses_are_made_again(node, old, new):
+    refuses("cannot copy", *REPLACE, PATH=cp_with(before="ulimit -f 4096"))
+    node.shell(fill(new))
+    refuses("No space left|Input/output error", *REPLACE)
+    assert_swapped_with_the_right_data(node, old, new)
+    assert list(new.path.glob(f"*.rescued/{IMAGE}"))
+
+
+@pytest.mark.parametrize(
+    "flush",
+    [f"filefrag -s {NEW}/volumes/*", f"sync --file-system {NEW}; sync {NEW}/volumes/*"],
+    ids=["nobody has seen the error", "others have seen each error"],
+)
+def test_writes_that_a_killed_run_has_lost_are_made_again(node, old, new, flush):
+    assert attempt(*REPLACE, PATH=cp_with(fill(new), f"{flush}; kill -KILL 0")).returncode
+    assert_swapped_with_the_right_data(node, old, new)
+    assert list(new.path.glob(f"*.rescued/{IMAGE}"))
+
+
+def test_a_lost_metadata_file_is_made_again(node, old, new):
+    copy_image = f"$REAL --archive --parents {IMAGE} {NEW}"
+    refuses("error syncing", *REPLACE, PATH=cp_with(before=f"{copy_image}; {fill(new, 0)}"))
+    assert_swapped_with_the_right_data(node, old, new)
+    assert [file.name for file in new.path.glob("*.rescued/volumes/*")] == [Path(METADATA).name]
+
+
+def test_a_write_error_that_another_program_has_seen_stops_the_first_run(node, old, new):
+    sees_the_error = f"! sync --file-system {NEW} && {new.limit_command(GIB)}"
+    ended = attempt(*REPLACE, PATH=cp_with(fill(new), sees_the_error))
+    assert_swapped_with_the_right_data(node, old, new)
+    assert LOST in ended.stderr
+
+
+def test_a_file_that_was_deleted_from_the_copy_is_checked_when_it_is_copied_again(node, old, new):
+    refuses("the copy has failed", *REPLACE, PATH=cp_with(after="exit 1"))
+    # The deleted file keeps its blocks, for which the storage has space.
+    with (NEW / IMAGE).open("rb"):
+        (NEW / IMAGE).unlink()
+        node.shell(fill(new))
+        refuses("error syncing", *REPLACE)
+    assert_swapped_with_the_right_data(node, old, new)
+
+
+def test_a_bad_copy_that_an_earlier_release_has_recorded_is_made_again(node, old, new):
+    assert run_release("3aa99bf5", *REPLACE, PATH=cp_with(fill(new), f"sync --file-system {NEW}; exit 1"))
+    assert_swapped_with_the_right_data(node, old, new)
+
+
+def test_an_unreadable_copy_is_set_aside_and_made_again(node, old):
+    new = node.add_disk("mnt/new")
+    # With many extents, ext4 needs a block to list them.
+    for offset in range(0, SIZE, MIB):
+        linux.run("fallocate", "--punch-hole", f"--offset={offset}", f"--length={MIB // 2}", POOL / IMAGE)
+    assert attempt(*REPLACE, PATH=cp_with(after="kill -KILL 0")).returncode
+    node.reboot()
+    linux.unmount(new.path)
+    [block] = re.findall(r"\(ETB0\):(\d+)", linux.run("debugfs", "-R", f"stat {IMAGE}", new.device))
+    linux.run("debugfs", "-w", "-R", f"zap_block {block}", new.device)
+    assert new.reconnect()
+    old.mount(POOL)
+    new.mount(NEW)
+    ended = attempt(*REPLACE)
+    assert "swapped" in ended.stdout and "--leave-out" not in ended.stderr, ended
+    node.reboot()
+    assert filecmp.cmp(old.path / IMAGE, new.path / IMAGE, shallow=False)
+    assert list(new.path.glob(f"*.rescued/{IMAGE}"))
+
+
+def test_a_first_run_reads_each_file_of_the_old_disk_once(node, old):
+    node.add_disk("mnt/new")
+    trace = Path("/run/reads")
+    command = ["strace", "-f", "-qq", "-o", trace, "-P", POOL / IMAGE, "--trace=read", "--signal=none"]
+    linux.run(*command, "setsid", "--wait", SCRIPT, *REPLACE)
+    assert sum(map(int, re.findall(r"= (\d+)$", trace.read_text(), re.MULTILINE))) == SIZE
