@@ -37,6 +37,7 @@ use tower::Service;
 use crate::authority::{placeholder, replace_placeholder};
 use crate::connection::peek;
 use crate::path_error::explain_path_error;
+use crate::response::require_grpc;
 use crate::{Authority, Endpoint};
 
 /// The maximum size of the headers of a response, in bytes, which is the default of grpc-go. The
@@ -136,6 +137,9 @@ impl ConnectError {
 /// The channel connects at the first call, and again after the server has restarted. While no
 /// server listens, calls fail immediately with UNAVAILABLE, and [`ConnectError::of`] returns the
 /// reason. Calls have no timeout. Clones share the connection.
+///
+/// If a proxy responds without a gRPC status, the call fails with the code that gRPC assigns to the
+/// HTTP status, such as UNAVAILABLE for 502.
 #[derive(Clone, Debug)]
 pub struct Channel(Arc<ChannelState>);
 
@@ -235,7 +239,7 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let state = Arc::clone(&self.0);
-        Box::pin(async move { state.send(request).await })
+        Box::pin(async move { require_grpc(state.send(request).await?).await })
     }
 }
 

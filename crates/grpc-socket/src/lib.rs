@@ -37,6 +37,7 @@ mod connection;
 mod endpoint;
 mod listener;
 mod path_error;
+mod response;
 mod serve;
 mod temp_dir;
 mod watch;

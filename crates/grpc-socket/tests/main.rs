@@ -5,6 +5,7 @@
 mod authority;
 mod connect;
 mod listener;
+mod response;
 mod serve;
 
 use std::time::Duration;
