@@ -178,6 +178,26 @@ def test_the_automatic_rollback_after_a_failure_is_checked(helm):
     release.accepts(f"{upgrade} {NEW_POD} {flag}")
 
 
+@both_helms
+def test_an_atomic_upgrade_after_a_failed_installation_is_checked_without_a_rollback(helm):
+    release = Release(helm)
+    flag = "--atomic" if helm == 3 else "--rollback-on-failure --wait=legacy"
+    upgrade = f"{UPGRADE} --install {flag} --timeout=5s"
+    # Helm uninstalls a failed installation, with the DaemonSet that it has adopted.
+    kubectl("delete secrets --all --namespace=storage")
+    release.stops(AT_RISK, f"or omit {flag.split()[0]}", upgrade)
+
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pending"}}
+    file = release.write("chart/templates/pod.yaml", json.dumps(pod | {"spec": POD | {"nodeSelector": {"a": "b"}}}))
+    old_pods = node_pods()
+    release.user.run("helm install acme ./chart -n storage --wait --timeout=5s", fails=True)
+    release.stops(AT_RISK, CHANGED, f"{upgrade} {NEW_POD}")
+    release.user.run(f"{SCRIPT} {upgrade}", fails=True)
+    assert release.statuses() == ["failed", "failed"] and node_pods() == old_pods
+    file.unlink()
+    release.accepts(f"{upgrade} --timeout=60s")
+
+
 def test_the_automatic_rollback_is_checked_against_the_revision_that_helm_chooses():
     release = Release(4, ON_DELETE)
     release.add_conflict(ON_DELETE)
