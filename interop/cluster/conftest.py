@@ -7,6 +7,7 @@ import pytest
 
 from harness import cluster, host, leftovers, loop, nodes, requirements, results, state, status
 from harness.evidence import Evidence
+from harness.local_path import local_path_manifest
 from harness.machines import MACHINES
 from harness.objects import CSINODES
 from harness.versions import Versions
@@ -152,6 +153,19 @@ def loop_driver(add_ons: None) -> None:
 @pytest.fixture
 def three_nodes(loop_driver: None) -> None:
     """Asks `clean_cluster` for two more nodes with csi-driver-loop."""
+
+
+@pytest.fixture
+def local_path(afterwards: ExitStack) -> None:
+    """Runs local-path-provisioner, with its StorageClass `local-path`."""
+    manifest = local_path_manifest()
+    cluster.import_images(manifest)
+    cluster.kubectl("apply -f -", input=manifest)
+    afterwards.callback(cluster.kubectl, "delete -f - --timeout=120s", input=manifest)
+    # The provisioner has to delete its volumes first.
+    afterwards.callback(leftovers.nothing_is_left)
+    afterwards.callback(leftovers.delete_workloads)
+    cluster.kubectl("rollout status deployment/local-path-provisioner --namespace=local-path-storage --timeout=60s")
 
 
 @pytest.fixture

@@ -10,7 +10,8 @@ import subprocess
 import pytest
 
 from harness import cluster, loop
-from harness.cluster import ADDRESS, DATA, NODE, api, kubectl, shell, until
+from harness.cluster import ADDRESS, DATA, LOCAL_PATH, NODE, api, kubectl, shell, until
+from harness.local_path import BY_NAME, add_local_path_class
 from harness.loop_volume import (
     DESCRIBE,
     FILL,
@@ -227,6 +228,78 @@ def test_a_pv_that_becomes_unbound_after_the_check_stays(operator, old_archive, 
     kubectl("delete pv foreign")
     for name in policies():
         set_policy(name, "Delete")
+
+
+def test_a_backup_refuses_a_class_of_another_provisioner(operator, local_path):
+    add_class("other")
+    original = create_data("other")
+    kubectl("delete storageclass other")
+    add_local_path_class("other", {})
+    for flag in ("--class=local-path", ""):
+        output = operator.run(f"{BACK_UP} {flag}", 1)
+        assert f"set --class to a StorageClass of {loop.NAME}" in output and "snapshot\n" not in output
+    assert not list(ARCHIVES.iterdir()) and objects() == ONLY_THE_PVC and policies() == {original: "Delete"}
+    [archive] = re.findall("verified: .*:(.*)", operator.run(f"{BACK_UP} --class=loop"))
+    assert shell(f"tar -xzOf {HOME}/{archive} ./file").strip() == "monday"
+
+
+def test_a_restore_refuses_a_class_that_would_reuse_the_directory_of_a_pv(operator, old_archive, local_path):
+    add_local_path_class("named", BY_NAME)
+    original = create_data("named")
+    before = get("data"), policies()
+    refusal = f"the directory of the PV {original}; set --class"
+    assert refusal in operator.run(f"{RESTORE} --replace --class=named", 1)
+    assert (get("data"), policies()) == before and objects() == ONLY_THE_PVC
+
+    set_policy(original, "Retain")
+    kubectl("delete pvc data")
+    assert refusal in operator.run(f"{RESTORE} --class=named", 1)
+    assert (LOCAL_PATH / "default/data/file").read_text() == "monday\n"
+    operator.run(RESTORE.replace("default/data", "default/new") + " --class=named")
+    assert (LOCAL_PATH / "default/new/file").read_text() == "sunday\n"
+    set_policy(original, "Delete")
+
+
+def test_only_a_class_whose_parameters_can_share_a_directory_is_refused(operator, old_archive, local_path):
+    create_data("local-path")
+    # Its handle has spaces, as the name of a share can.
+    spec = free_pv("/")["spec"] | {"storageClassName": "shares", "hostPath": None}
+    spec["csi"] = {"driver": "smb.example.org", "volumeHandle": "server/My Share#a b"}
+    api(VOLUMES, {"metadata": {"name": "foreign"}, "spec": spec})
+    add_local_path_class("shares", {})
+    assert "the unbound PV foreign" in operator.run(f"{RESTORE} --replace --class=shares", 1)
+    kubectl("delete pv foreign")
+
+    accepted, shared, reused = "trying the pod", "gives several volumes the same directory", "the directory of the PV"
+    for key, value, message in [
+        ("subDir", "", accepted),
+        ("subDir", "${pv.metadata.name}", accepted),
+        ("pathPattern", "{{ .PVName }}/{{ .PVC.Name }}", accepted),
+        ("tagSpecification_1", "name={{ .PVCName }}", accepted),
+        ("csiNodePublishSecretName", "${pvc.name}", accepted),
+        ("nodePath", "/mnt/data", accepted),
+        ("subDir", "${pvc.metadata.namespace}/${pvc.metadata.name}", reused),
+        ("pathPattern", "${.PVC.namespace}-${.PVC.name}", reused),
+        ("subPathPattern", "${.PVC.name}", reused),
+        ("subdir", "name", shared),
+        ("pathPattern", "{{ .PVC.Namespace }}", shared),
+        ("pathPattern", "${.PVC.namespace}/${.PVC.annotations.nfs.io/storage-path}", shared),
+    ]:
+        add_local_path_class("target", {key: value})
+        with operator.hook('case "$*" in *--dry-run*) ;; *" create "*) exit 1; esac'):
+            assert message in operator.run(f"{RESTORE} --replace --class=target", 1), (key, value)
+        kubectl("delete storageclass target")
+
+
+@pytest.mark.parametrize("target", ["local-path", "with-secrets"])
+def test_a_restore_replaces_a_directory_in_a_class_without_a_template_for_it(operator, old_archive, local_path, target):
+    secret = "csi.storage.k8s.io/node-publish-secret-name"
+    add_local_path_class("with-secrets", {secret: "${pvc.name}", f"{secret}space": "${pvc.namespace}"})
+    create_data(target)
+    operator.run(f"{RESTORE} --replace --class={target}")
+    start_application()
+    operator.run("finish default/data")
+    assert execute("data", "cat /data/file") == "sunday\n"
 
 
 def test_a_new_pv_with_a_shortened_name_is_the_scripts_own(operator):

@@ -7,7 +7,7 @@ import pytest
 
 from harness import build, cluster, nodes
 from harness.cluster import DATA, LOCAL_PATH, NODE, WORK, api, kubectl, until
-from harness.local_path import local_path_manifest
+from harness.local_path import BY_NAME, add_local_path_class
 from harness.loop_volume import (
     DESCRIBE,
     FILL,
@@ -38,15 +38,6 @@ SPEC = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": 
 def operator():
     add_class("other")
     return Operator()
-
-
-@pytest.fixture
-def local_path(afterwards):
-    manifest = local_path_manifest()
-    cluster.import_images(manifest)
-    kubectl("apply -f -", input=manifest)
-    afterwards.callback(kubectl, "delete -f - --timeout=120s", input=manifest)
-    kubectl("rollout status deployment/local-path-provisioner --namespace=local-path-storage --timeout=60s")
 
 
 def test_local_path_volume_moves_under_its_name(operator, local_path):
@@ -101,6 +92,30 @@ def test_local_path_volume_moves_under_its_name(operator, local_path):
     assert execute("data", DESCRIBE) == files
     # `recover-volumes` and the metrics use this name.
     assert [json.loads(file.read_text())["claim"] for file in DATA.glob("volumes/*.json")] == ["default/data"]
+
+
+def test_a_class_with_a_template_gets_only_a_volume_that_cannot_share_a_directory(operator, local_path):
+    add_local_path_class("named", BY_NAME)
+    add_local_path_class("nested", {"pathPattern": BY_NAME["pathPattern"] + "{{ .PVName }}"})
+    move, refusal = "move default/data --size=16Mi", "the template in pathPattern"
+    ours = create_data()
+    with operator.before("state: unverified", "kill -KILL 0"):
+        operator.run(f"{move} --class=named", -9)
+    operator.run(f"{move} --class=named")
+    undone = pv()
+    operator.run(UNDO)
+    # `finish` would delete the directory of the PV that is set aside, which the next copy would have too.
+    assert f"the directory of the PV {undone}" in operator.run(f"{move} --class=named", 1)
+    assert policies() == {ours: "Delete", undone: "Retain"}
+    finish_with_the_data(operator)
+
+    operator.run(f"{move} --class=named")
+    finish_with_the_data(operator)
+    before = get("data"), policies()
+    assert refusal in operator.run(f"{move} --class=nested", 1)
+    assert (get("data"), policies()) == before and objects() == ["persistentvolumeclaim/data"]
+    operator.run(f"{move} --class=local-path")
+    finish_with_the_data(operator)
 
 
 @pytest.mark.timeout(2400)
@@ -438,6 +453,13 @@ def test_a_host_path_moves_only_from_the_node_that_has_its_files(three_nodes, op
 
 def pv():
     return get("data")["spec"]["volumeName"]
+
+
+def finish_with_the_data(operator):
+    start_application()
+    operator.run(FINISH)
+    assert execute("data", "cat /data/file") == "monday\n"
+    stop_application()
 
 
 def give(volume, name):

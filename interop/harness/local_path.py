@@ -1,11 +1,18 @@
 """local-path-provisioner, the default storage of k3s and kind."""
 
 from harness import cluster
-from harness.cluster import expect
+from harness.cluster import api, expect
 
 MODULE = "github.com/rancher/local-path-provisioner"
 # As csi-driver-loop has them. With the defaults, 20 claims would measure its limit of 5 requests a second.
 FLAGS = ["--worker-threads=100", "--kube-client-qps=100000", "--kube-client-burst=100000"]
+# The parameters of a StorageClass that names each directory after its PVC
+BY_NAME = {"pathPattern": "{{ .PVC.Namespace }}/{{ .PVC.Name }}/"}
+
+
+def add_local_path_class(name: str, parameters: dict[str, str]) -> None:
+    fields = {"provisioner": "rancher.io/local-path", "volumeBindingMode": "WaitForFirstConsumer"}
+    api("/apis/storage.k8s.io/v1/storageclasses", {"metadata": {"name": name}, "parameters": parameters} | fields)
 
 
 def local_path_manifest() -> str:
