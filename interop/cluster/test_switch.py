@@ -48,6 +48,7 @@ spec:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], storageClassName: scripted, resources: {requests: {storage: 1Gi}}}
 """
+WITHOUT_POST_RENDERER = "helm upgrade $RELEASE $CHART -n $NAMESPACE --reuse-values"
 AS_IN_THE_CHART = (1, "example.org/scripted-driver:1")
 
 
@@ -195,30 +196,49 @@ def test_helm_4_keeps_a_change_by_hand_that_the_values_repeat(afterwards):
 def test_a_statefulset_that_was_scaled_up_by_hand_keeps_its_pvcs_in_a_switch_and_on_the_way_back(helm, afterwards):
     for heading in ("3. Switch", "5. Go back"):
         assert "#stop-an-application-without-losing-its-volumes" in section(PAGE, heading).split("```")[0]
-    user = install_with_replicas(helm, afterwards)
-    (Path(user.environment["CHART"]) / "templates/db.yaml").write_text(DATABASE)
-    without_post_renderer = "helm upgrade $RELEASE $CHART -n $NAMESPACE --reuse-values"
-    user.run(without_post_renderer)
-    user.environment["REVISION"] = "2"
-
-    def claims():
-        kubectl("rollout status statefulset/db --namespace=storage --timeout=120s")
-        found = api("/api/v1/namespaces/storage/persistentvolumeclaims")["items"]
-        return {it["metadata"]["uid"] for it in found if "deletionTimestamp" not in it["metadata"]}
+    user = install_with_database(helm, afterwards)
 
     for replicas, command, is_switched in [(2, "helm upgrade", True), (3, "helm rollback", False)]:
         kubectl(f"scale statefulset/db --namespace=storage --replicas={replicas}")
-        old_claims = claims()
+        old_claims = database_claims()
         if helm == 4:
-            error = user.follow(command, fails=True)
-            [field] = re.findall(r"the error lists `(.*?)` of a StatefulSet, do not force", TROUBLESHOOTING.read_text())
-            assert field in error and "StatefulSet" in error
+            assert ".spec.replicas" in user.follow(command, fails=True)
         if is_switched:
             user.follow(command, f"--set databases={replicas}")
         else:
-            user.run(f"{without_post_renderer} --set databases={replicas}")
+            user.run(f"{WITHOUT_POST_RENDERER} --set databases={replicas}")
         expect_controllers(is_switched, f"with-{replicas}")
-        assert claims() == old_claims and len(old_claims) == replicas
+        assert database_claims() == old_claims and len(old_claims) == replicas
+    kubectl("delete statefulset/db --namespace=storage --cascade=foreground --timeout=90s")
+
+
+@pytest.mark.needs_kubernetes("1.27", reason="the PVC retention policy of StatefulSets")
+def test_the_steps_for_a_conflict_that_does_not_list_the_replicas_keep_all_pvcs(afterwards):
+    user = install_with_database(4, afterwards)
+    stop = section(TROUBLESHOOTING, "Stop an application without losing its volumes")
+    for replicas, command, is_switched in [(3, "helm upgrade", True), (4, "helm rollback", False)]:
+        scale = f"scale statefulset/db --namespace=storage --replicas={replicas}"
+        kubectl(scale)
+        old_claims = database_claims()
+        user.run("\n".join(re.findall("`(kubectl .*?)`", stop)).replace(" NAME ", " db "))
+        until("the pods are gone", lambda: not pods("db"), 60)
+        kubectl(scale)
+        assert database_claims() == old_claims and len(old_claims) == replicas
+
+        error = user.follow(command, fails=True)
+        assert "whenScaled" in error and (".spec.replicas" not in error or not is_switched)
+        flags = remedy_for(error)
+        for listing in conflict_commands():
+            [current] = re.findall(r"^db +(\d+)$", user.run(listing), re.MULTILINE)
+            flags += f" --set databases={current}"
+            assert f"replicas: {replicas}" in user.run(f"{WITHOUT_POST_RENDERER} {flags} --dry-run=server")
+        for _ in range(2):
+            if is_switched:
+                user.follow(command, flags)
+            else:
+                user.run(f"{WITHOUT_POST_RENDERER} {flags}")
+        expect_controllers(is_switched, f"with-{replicas}")
+        assert database_claims() == old_claims
     kubectl("delete statefulset/db --namespace=storage --cascade=foreground --timeout=90s")
 
 
@@ -363,6 +383,30 @@ def install_with_replicas(helm, afterwards):
     user.environment["CHART"] = str(chart)
     user.install(afterwards, "leaderElection=false,replicas=1")
     return user
+
+
+def install_with_database(helm, afterwards):
+    """Installs the chart, and adds a StatefulSet in the revision that the user notes. Returns the user."""
+    user = install_with_replicas(helm, afterwards)
+    (Path(user.environment["CHART"]) / "templates/db.yaml").write_text(DATABASE)
+    user.run(WITHOUT_POST_RENDERER)
+    user.environment["REVISION"] = "2"
+    return user
+
+
+def database_claims():
+    kubectl("rollout status statefulset/db --namespace=storage --timeout=120s")
+    found = api("/api/v1/namespaces/storage/persistentvolumeclaims")["items"]
+    return {it["metadata"]["uid"] for it in found if "deletionTimestamp" not in it["metadata"]}
+
+
+def conflict_commands():
+    """Returns the commands in the steps for a conflict, which the Chinese page has too."""
+    pages = {"guides": "Helm 4 reports a conflict", "zh-CN": "Helm 4 报告冲突"}
+    sections = [section(ROOT / f"docs/{name}/troubleshooting.md", heading) for name, heading in pages.items()]
+    english, chinese = (re.findall("`(.*?)`", text) for text in sections)
+    assert english == chinese
+    return [words for words in english if words.startswith("kubectl ")]
 
 
 def replicas_and_image():
