@@ -162,7 +162,8 @@ def local_path(afterwards: ExitStack) -> None:
     cluster.import_images(manifest)
     cluster.kubectl("apply -f -", input=manifest)
     afterwards.callback(cluster.kubectl, "delete -f - --timeout=120s", input=manifest)
-    # The provisioner has to delete its volumes first.
+    # The provisioner has to delete its volumes first. It leaves the parent directories of a `pathPattern`.
+    afterwards.callback(cluster.shell, f"find {cluster.LOCAL_PATH} -mindepth 1 -type d -empty -delete")
     afterwards.callback(leftovers.nothing_is_left)
     afterwards.callback(leftovers.delete_workloads)
     cluster.kubectl("rollout status deployment/local-path-provisioner --namespace=local-path-storage --timeout=60s")
