@@ -145,9 +145,7 @@ def test_helm_4_switches_and_goes_back_after_a_change_by_hand(tool, change, afte
 
     # As the page says, because Helm compares the second rollback with the failed one
     assert roles() > old_roles
-    [name] = re.findall("`(csi-identity:.*?)`", section(ROOT / "docs/reference/rbac.md", "switch"))
-    name = name.replace("NAMESPACE:KIND:WORKLOAD", "storage:deployment:controller")
-    kubectl(f"delete clusterrole,clusterrolebinding {name}")
+    kubectl(f"delete clusterrole,clusterrolebinding {added_role()}")
     assert roles() == old_roles
     expect_controllers(False, "without-roles")
 
@@ -214,7 +212,7 @@ def test_a_statefulset_that_was_scaled_up_by_hand_keeps_its_pvcs_in_a_switch_and
 
 @pytest.mark.needs_kubernetes("1.27", reason="the PVC retention policy of StatefulSets")
 def test_the_steps_for_a_conflict_that_does_not_list_the_replicas_keep_all_pvcs(afterwards):
-    user = install_with_database(4, afterwards)
+    user, old_roles = install_with_database(4, afterwards), roles()
     stop = section(TROUBLESHOOTING, "Stop an application without losing its volumes")
     for replicas, command, is_switched in [(3, "helm upgrade", True), (4, "helm rollback", False)]:
         scale = f"scale statefulset/db --namespace=storage --replicas={replicas}"
@@ -239,6 +237,15 @@ def test_the_steps_for_a_conflict_that_does_not_list_the_replicas_keep_all_pvcs(
                 user.run(f"{WITHOUT_POST_RENDERER} {flags}")
         expect_controllers(is_switched, f"with-{replicas}")
         assert database_claims() == old_claims
+
+    # The last step stops halfway, and is then repeated twice.
+    assert "reference/rbac.md" in section(TROUBLESHOOTING, "Helm 4 reports a conflict") and roles() > old_roles
+    kubectl(f"delete clusterrole {added_role()}")
+    expect_controllers(False, "halfway")
+    for _ in range(2):
+        kubectl(f"delete clusterrole,clusterrolebinding {added_role()} --ignore-not-found")
+    assert roles() == old_roles and database_claims() == old_claims
+    expect_controllers(False, "without-roles")
     kubectl("delete statefulset/db --namespace=storage --cascade=foreground --timeout=90s")
 
 
@@ -407,6 +414,12 @@ def conflict_commands():
     english, chinese = (re.findall("`(.*?)`", text) for text in sections)
     assert english == chinese
     return [words for words in english if words.startswith("kubectl ")]
+
+
+def added_role():
+    """Returns the name that the RBAC reference gives for the role and the binding of the switch."""
+    [name] = re.findall("`(csi-identity:.*?)`", section(ROOT / "docs/reference/rbac.md", "switch"))
+    return name.replace("NAMESPACE:KIND:WORKLOAD", "storage:deployment:controller")
 
 
 def replicas_and_image():

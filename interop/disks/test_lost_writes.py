@@ -132,6 +132,21 @@ def test_an_unreadable_copy_is_set_aside_and_made_again(node, old):
     assert list(new.path.glob(f"*.rescued/{IMAGE}"))
 
 
+def test_a_failed_write_to_a_continued_copy_advises_repairing_the_new_disk(node, old):
+    node.add_disk("mnt/new")
+    refuses("cannot copy", *REPLACE, PATH=cp_with(before="ulimit -f 4096"))
+    refuses(f"repair {NEW} after a write error", *REPLACE, PATH=path_with("truncate", "exit 1"))
+
+
+def test_ctrl_c_while_the_earlier_copies_are_synced_is_explained(node, old):
+    new = node.add_disk("mnt/new")
+    refuses("the copy has failed", *REPLACE, PATH=cp_with(after="exit 1"))
+    hangs = path_with("sync", '[ "$1" = --file-system ] && kill -INT 0; exec $REAL "$@"')
+    refuses("the copy was interrupted", *REPLACE, PATH=hangs)
+    assert "swapped" in attempt(*REPLACE).stdout
+    assert filecmp.cmp(old.path / IMAGE, new.path / IMAGE, shallow=False)
+
+
 def test_a_first_run_reads_each_file_of_the_old_disk_once(node, old):
     node.add_disk("mnt/new")
     trace = Path("/run/reads")
