@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::fake_api_server::InjectedFault;
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{TestCluster, eventually};
+use crate::{TestCluster, captured_log, eventually};
 
 /// Returns a fault for the fake API server that makes every matching request fail with the HTTP
 /// code `status`. `request` is a verb and a resource, such as `GET persistentvolumes`.
@@ -151,4 +151,20 @@ async fn editing_a_pvc_makes_the_provisioner_retry_a_failed_create_volume_at_onc
     let edit = json!({"metadata": {"labels": {"retry": "now"}}});
     cluster.api.patch("persistentvolumeclaims", "data", &edit);
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_event_is_logged_as_a_warning_unless_its_namespace_is_being_deleted() {
+    for is_terminating in [true, false] {
+        let mut cluster = TestCluster::start().await;
+        if is_terminating {
+            cluster.dialer = cluster.api.terminating_namespace_dialer();
+        } else {
+            cluster.api.forbid("POST events");
+        }
+        cluster.run_controllers();
+        cluster.create_pvc("data", &[]);
+        eventually("events are sent", || cluster.api.request_count("POST events") >= 2).await;
+        assert_eq!(captured_log::count("cannot write events"), usize::from(!is_terminating));
+    }
 }

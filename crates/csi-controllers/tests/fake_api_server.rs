@@ -16,7 +16,7 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use axum::middleware::{map_request_with_state, map_response};
+use axum::middleware::{map_request, map_request_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use csi_controllers::test_support::{self, Dialer};
 use futures_util::{StreamExt, stream};
@@ -83,6 +83,7 @@ struct ApiServerState {
     slowly_streamed_resource: Option<&'static str>,
     /// The resources, API groups and API versions for which the server returns 404.
     missing_apis: Vec<&'static str>,
+    not_found_form: NotFoundForm,
     /// The verb and resource of each received request, such as `POST persistentvolumes`.
     requests: Vec<String>,
     /// The method and path of each request that was neither a list nor a watch.
@@ -90,6 +91,30 @@ struct ApiServerState {
     /// The HTTP headers of the latest request.
     last_headers: HeaderMap,
     crash_point: Option<CrashPoint>,
+}
+
+/// The body of the 404 response for an unknown API group or version.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum NotFoundForm {
+    /// Plain text, as up to Kubernetes 1.37.
+    PlainText,
+    /// A Status without details, as since Kubernetes 1.38.
+    #[default]
+    Status,
+    /// A Status with a message that no version of Kubernetes has.
+    RewordedStatus,
+}
+
+impl NotFoundForm {
+    pub(crate) const ALL: [Self; 3] = [Self::PlainText, Self::Status, Self::RewordedStatus];
+
+    fn to_response(self) -> Response {
+        match self {
+            Self::PlainText => (StatusCode::NOT_FOUND, "404 page not found\n").into_response(),
+            Self::Status => error_response(404, "NotFound", "404 page not found"),
+            Self::RewordedStatus => error_response(404, "NotFound", "nothing is here"),
+        }
+    }
 }
 
 /// One write to an object, as a watch reports it.
@@ -190,6 +215,29 @@ impl FakeApiServer {
         })))
     }
 
+    /// Returns a dialer that passes a gateway, which returns its own 404 for each path that starts
+    /// with `prefix`.
+    pub(crate) fn gateway_dialer(&self, prefix: &'static str, form: NotFoundForm) -> Dialer {
+        Self::dialer_for(self.router().layer(map_request(move |request: Request| async move {
+            let is_blocked = request.uri().path().starts_with(prefix);
+            if is_blocked { Err(form.to_response()) } else { Ok(request) }
+        })))
+    }
+
+    /// Returns a dialer whose server refuses new events, as for a namespace that is being deleted.
+    pub(crate) fn terminating_namespace_dialer(&self) -> Dialer {
+        Self::dialer_for(self.router().layer(map_response(
+            move |uri: Uri, response: Response| async move {
+                if !uri.path().ends_with("/events") {
+                    return response;
+                }
+                let mut status = status_object(403, "Forbidden", "any words");
+                status["details"] = json!({"causes": [{"reason": "NamespaceTerminating"}]});
+                (StatusCode::FORBIDDEN, axum::Json(status)).into_response()
+            },
+        )))
+    }
+
     fn dialer_for(router: Router) -> Dialer {
         let service = TowerToHyperService::new(router);
         Arc::new(move || {
@@ -203,7 +251,11 @@ impl FakeApiServer {
 
     /// Returns a client that connects to this server in memory.
     pub(crate) fn client(&self) -> kube::Client {
-        test_support::connect(Self::config(), self.dialer()).unwrap()
+        Self::client_for(self.dialer())
+    }
+
+    pub(crate) fn client_for(dialer: Dialer) -> kube::Client {
+        test_support::connect(Self::config(), dialer).unwrap()
     }
 
     /// Serves the API on a free local TCP port, and returns the server's URL. The test must use the
@@ -254,6 +306,10 @@ impl FakeApiServer {
     pub(crate) fn remove_api(&self, name: &'static str) {
         self.ledger.expect(&format!("missing {name}"));
         self.lock().missing_apis.push(name);
+    }
+
+    pub(crate) fn set_not_found_form(&self, form: NotFoundForm) {
+        self.lock().not_found_form = form;
     }
 
     /// Pauses all watches of one resource, so that they stay open but send no changes. `None`
@@ -466,6 +522,10 @@ impl FakeApiServer {
         is_missing
     }
 
+    fn hides_resource(&self, group_version: &str, plural: &str) -> bool {
+        self.hides_api(plural) || self.hides_api(&format!("{group_version}/{plural}"))
+    }
+
     fn lock(&self) -> MutexGuard<'_, ApiServerState> {
         self.state.lock().unwrap()
     }
@@ -648,6 +708,9 @@ async fn hang_if_requested(State(server): State<FakeApiServer>, request: Request
 /// Returns the discovery response that lists the storage API groups and their versions, except the
 /// APIs that the test has removed.
 fn api_groups_response(server: &FakeApiServer) -> Response {
+    if let Some(fault) = server.lock().take_injected_fault("GET apis", &server.ledger) {
+        return error_response(fault.status, "", "a fault that the test has asked for");
+    }
     let mut groups = Vec::new();
     for group in ["storage.k8s.io", "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"] {
         if server.hides_api(group) {
@@ -665,32 +728,29 @@ fn api_groups_response(server: &FakeApiServer) -> Response {
     json!({"groups": groups}).to_string().into_response()
 }
 
-/// Returns the discovery response that lists the storage resources which not every cluster has,
-/// such as `csistoragecapacities`. Resources that the test has removed are left out. The response
-/// is the same for every API version.
-fn api_resources_response(server: &FakeApiServer) -> Response {
-    let plurals = [
+/// Returns the discovery response that lists the storage resources of an API version, except the
+/// resources that the test has removed. All API versions have the same resources.
+fn api_resources_response(server: &FakeApiServer, group_version: &str) -> Response {
+    let mut plurals = vec![
+        "csinodes",
         "csistoragecapacities",
         "volumeattributesclasses",
         "volumegroupsnapshotcontents",
         "volumesnapshotcontents",
+        "volumesnapshots",
     ];
-    let resources = plurals.iter().filter(|plural| !server.hides_api(plural)).map(|plural| {
-        json!({"name": plural, "singularName": "", "kind": "", "namespaced": false, "verbs": []})
-    });
-    json!({"groupVersion": "", "resources": Value::from_iter(resources)})
-        .to_string()
-        .into_response()
+    plurals.retain(|plural| !server.hides_resource(group_version, plural));
+    let resources = Value::from_iter(plurals.iter().map(|plural| json!({"name": plural})));
+    json!({"resources": resources}).to_string().into_response()
 }
 
 /// Returns a 404 response if the test has removed the requested API group, version or resource.
 fn missing_api_response(server: &FakeApiServer, path: &RequestPath<'_>) -> Option<Response> {
     if server.hides_api(path.group) || server.hides_api(&path.group_version) {
-        return Some((StatusCode::NOT_FOUND, "404 page not found\n").into_response());
+        return Some(server.lock().not_found_form.to_response());
     }
     let message = "the server could not find the requested resource";
-    let versioned_resource = format!("{}/{}", path.group_version, path.plural);
-    let is_missing = server.hides_api(path.plural) || server.hides_api(&versioned_resource);
+    let is_missing = server.hides_resource(&path.group_version, path.plural);
     is_missing.then(|| error_response(404, "NotFound", message))
 }
 
@@ -706,7 +766,9 @@ async fn handle_request(
     let segments: Vec<&str> = uri.path().split('/').skip(1).collect();
     match segments[..] {
         ["apis"] => return api_groups_response(&server),
-        ["apis", _, _] => return api_resources_response(&server),
+        ["apis", group, version] => {
+            return api_resources_response(&server, &format!("{group}/{version}"));
+        }
         _ => {}
     }
     let path = RequestPath::parse(&segments);

@@ -5,6 +5,7 @@ use csi_controllers::Controller;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use crate::fake_api_server::NotFoundForm;
 use crate::{TestCluster, crash_at_each_request, eventually, fake_driver, shared_volumes};
 
 const CONTENTS: &str = "volumegroupsnapshotcontents";
@@ -84,6 +85,18 @@ async fn deleting_a_group_snapshot_whose_creation_timed_out_leaks_no_snapshots()
     .await;
     assert_eq!(cluster.driver.snapshot_names(), [""; 0]);
     assert_eq!(cluster.driver.last_secrets()["password"], "secret");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_snapshot_is_taken_with_v1beta2_if_the_cluster_has_no_v1() {
+    for form in NotFoundForm::ALL {
+        let cluster = start_with_group_snapshot(json!({"volumeHandles": ["a", "b"]})).await;
+        cluster.api.set_not_found_form(form);
+        cluster.api.remove_api("groupsnapshot.storage.k8s.io/v1");
+        cluster.run_controllers();
+        let is_ready = || content_status(&cluster)["readyToUse"] == true;
+        eventually(&format!("the group snapshot is ready with {form:?}"), is_ready).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

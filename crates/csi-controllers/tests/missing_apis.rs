@@ -1,16 +1,114 @@
 //! Tests that a missing API or CRD causes a message that names the API, and stops no other work.
 
+use std::slice;
+use std::time::Duration;
+
 use csi_controllers::{ClusterOptions, Controller};
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::Api;
 use serde_json::json;
+use tokio::time::sleep;
 
-use crate::fake_api_server::FakeApiServer;
+use crate::fake_api_server::{FakeApiServer, NotFoundForm};
 use crate::shared_volumes::{self, attachment, start_with_attachment};
-use crate::{TEST_TIMEOUT, captured_log, eventually};
+use crate::{TEST_TIMEOUT, TestCluster, captured_log, eventually};
 
 const MISSING_CSI_NODES_MESSAGE: &str = "the API server does not serve csinodes in \
     storage.k8s.io/v1; this API needs Kubernetes 1.17 or later";
+
+const SNAPSHOT_GROUP: &str = "snapshot.storage.k8s.io";
+const GROUP_SNAPSHOT_GROUP: &str = "groupsnapshot.storage.k8s.io";
+
+/// Runs the controllers for two minutes, and returns the response of their liveness probe and their
+/// metrics.
+async fn health_after_two_minutes(cluster: &TestCluster) -> (String, String) {
+    let agent = cluster.run_with_agent().await;
+    cluster.create_pvc("data", &[]);
+    eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    sleep(Duration::from_secs(120)).await;
+    (agent.get("/healthz/leader-election").await, agent.get("/metrics").await)
+}
+
+/// Returns a cluster with the controllers and flags of `deploy/controller.yaml`.
+async fn start_with_all_controllers() -> TestCluster {
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    let others = [Controller::Attacher, Controller::Resizer, Controller::Snapshotter];
+    cluster.options.controllers.extend(others);
+    cluster.options.cluster.as_mut().unwrap().leader_election = true;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_controller_is_stuck_without_the_snapshot_crds() {
+    for form in NotFoundForm::ALL {
+        let mut local = TestCluster::start().await;
+        local.options.controllers.extend([Controller::Resizer, Controller::Snapshotter]);
+        for cluster in [start_with_all_controllers().await, local] {
+            cluster.api.set_not_found_form(form);
+            cluster.api.remove_api(SNAPSHOT_GROUP);
+            let (health, metrics) = health_after_two_minutes(&cluster).await;
+            assert!(health.contains(" 200 "), "{form:?}: {health}");
+            let mut stuck = metrics.lines().filter(|line| line.starts_with("csi_controller_stuck"));
+            assert!(stuck.clone().count() >= 3, "{metrics}");
+            assert!(stuck.all(|line| line.ends_with(" 0")), "{form:?}: {metrics}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_snapshotter_is_stuck_if_a_gateway_returns_404_for_snapshots() {
+    for form in NotFoundForm::ALL {
+        let mut cluster = start_with_all_controllers().await;
+        cluster.dialer = cluster.api.gateway_dialer("/apis/snapshot.storage.k8s.io/v1/", form);
+        let (health, _) = health_after_two_minutes(&cluster).await;
+        assert!(health.contains(" 500 ") && health.contains("proxy or gateway"), "{health}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_command_reports_the_drivers_of_a_cluster_without_snapshot_crds() {
+    for form in NotFoundForm::ALL {
+        for groups in [&[GROUP_SNAPSHOT_GROUP][..], &[GROUP_SNAPSHOT_GROUP, SNAPSHOT_GROUP]] {
+            let cluster = TestCluster::start().await;
+            cluster.api.set_not_found_form(form);
+            groups.iter().for_each(|group| cluster.api.remove_api(group));
+            let client = cluster.api.client();
+            let report = csi_controllers::status::read(client, None, TEST_TIMEOUT).await.unwrap();
+            assert_eq!((report.drivers.len(), report.unchecked.len()), (1, 0), "{report:#?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_404_from_a_gateway_means_neither_that_a_snapshot_nor_that_its_api_is_missing() {
+    let snapshot = json!({"apiGroup": SNAPSHOT_GROUP, "kind": "VolumeSnapshot", "name": "monday"});
+    for form in NotFoundForm::ALL {
+        // The second gateway also blocks the discovery of the group.
+        for prefix in ["/apis/snapshot.storage.k8s.io/v1/", "/apis/snapshot"] {
+            let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+            cluster.dialer = cluster.api.gateway_dialer(prefix, form);
+            let client = FakeApiServer::client_for(cluster.dialer.clone());
+            let result = csi_controllers::status::read(client, None, TEST_TIMEOUT).await;
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("a proxy or gateway"), "{form:?}: {error}");
+
+            cluster.run_controllers();
+            cluster.create_pvc("data", &[("dataSource", snapshot.clone())]);
+            cluster.let_controllers_react_to("persistentvolumeclaims").await;
+            let events = cluster.event_messages("ProvisioningFailed").concat();
+            assert!(!events.contains("CRD") && !events.contains("does not exist"), "{events}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_api_is_recognized_if_the_api_server_forbids_discovery() {
+    let api = FakeApiServer::new();
+    api.remove_api("csinodes");
+    api.forbid("GET apis");
+    let report = csi_controllers::status::read(api.client(), None, TEST_TIMEOUT).await.unwrap();
+    assert_eq!(report.unchecked, [MISSING_CSI_NODES_MESSAGE]);
+}
 
 #[tokio::test(start_paused = true)]
 async fn missing_capacity_and_snapshot_apis_are_logged_once_and_do_not_stop_provisioning() {
@@ -78,14 +176,17 @@ async fn a_pvc_that_needs_an_api_which_the_cluster_does_not_serve_gets_an_event_
             "VolumeSnapshot monday does not exist",
         ),
     ] {
-        let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
-        cluster.set_flags("--retry-interval-max=50ms");
-        cluster.api.remove_api(api);
-        cluster.run_controllers();
-        cluster.create_pvc("data", &[spec_field]);
-        cluster.wait_for_event("ProvisioningFailed", missing_api).await;
-        cluster.api.clear_faults();
-        cluster.wait_for_event("ProvisioningFailed", missing_object).await;
+        for form in NotFoundForm::ALL {
+            let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+            cluster.set_flags("--retry-interval-max=50ms");
+            cluster.api.set_not_found_form(form);
+            cluster.api.remove_api(api);
+            cluster.run_controllers();
+            cluster.create_pvc("data", slice::from_ref(&spec_field));
+            cluster.wait_for_event("ProvisioningFailed", missing_api).await;
+            cluster.api.clear_faults();
+            cluster.wait_for_event("ProvisioningFailed", missing_object).await;
+        }
     }
 }
 

@@ -253,6 +253,10 @@ impl FakeCluster {
     /// Responds to one list request as an API server would. A page has two objects plus a tenth of
     /// the list, so that even short lists test pagination.
     fn respond(&self, head: &str) -> String {
+        // `status` uses discovery only to confirm the 404 of a missing CRD.
+        if head.starts_with("GET /apis ") {
+            return "HTTP/1.1 200 \r\nconnection: close\r\n\r\n{\"groups\": []}".to_owned();
+        }
         let Some((path, query)) =
             head.strip_prefix("GET ").and_then(|target| target.split_once('?'))
         else {
@@ -286,9 +290,7 @@ impl FakeCluster {
             200
         };
         // The client treats an error as a response of the API server only if the body is a Status.
-        let message =
-            if code == 404 { "the server could not find the requested resource" } else { "" };
-        let status = json!({"kind": "Status", "code": code, "message": message});
+        let status = json!({"kind": "Status", "code": code});
         let body = if code == 200 { body.to_string() } else { status.to_string() };
         format!("HTTP/1.1 {code} \r\ndate: {DATE_HEADER}\r\nconnection: close\r\n\r\n{body}")
     }
@@ -363,7 +365,7 @@ fn status_command_suggests_kubectl_debug_on_a_node_where_the_driver_is_installed
 #[test]
 fn status_command_derives_the_driver_state_on_each_node_from_the_node_and_its_driver_pod() {
     type Change = fn(&mut FakeCluster);
-    let cases: [(&str, Change); 17] = [
+    let cases: [(&str, Change); 19] = [
         ("ready", |_| {}),
         ("ready", |cluster| cluster.container_status_mut(1)["state"] = json!({"waiting": {}})),
         ("stale", |cluster| cluster.container_status_mut(0)["state"] = json!({"waiting": {}})),
@@ -387,6 +389,8 @@ fn status_command_derives_the_driver_state_on_each_node_from_the_node_and_its_dr
                 .publish_identity_line(&format!("registration: registered since {NOW}: it died"));
         }),
         ("node_down", |cluster| cluster.last_mut("nodes")["cells"][1] = json!("NotReady")),
+        ("node_down", |cluster| cluster.last_mut("nodes")["cells"][1] = json!("Unknown")),
+        ("unknown", |cluster| cluster.last_mut("nodes")["cells"][1] = json!("Reworded")),
         ("node_down", |cluster| cluster.last_mut("nodes")["cells"][0] = json!("another")),
         ("not_registered", |cluster| cluster.last_mut("csinodes")["spec"] = json!({})),
         ("not_registered", |cluster| {
@@ -755,7 +759,15 @@ fn status_command_reports_a_pod_that_cannot_mount_its_volume() {
         add_mount_failure(cluster, "pv-data", NOW)["firstTimestamp"] =
             json!("2020-01-01T00:00:00Z");
     }
-    let cases: [StatusCase; 17] = [
+    let cases: [StatusCase; 18] = [
+        (
+            |cluster| {
+                let reworded = "cannot mount \"pv-data\": bad disk";
+                cluster.add_event("web", ["Warning", "FailedMount", reworded], EARLIER);
+            },
+            1,
+            "bad disk",
+        ),
         (|cluster| reboot_node(cluster, "terminated"), 1, MOUNT_PROBLEM),
         (|cluster| reboot_node(cluster, "running"), 0, NOTHING_WAITS),
         (

@@ -4,6 +4,7 @@
 //!
 //! - [`concurrency_limit`] and [`rate_limit`] decide when the request starts.
 //! - A timeout covers the request together with its retries.
+//! - [`recognize_missing_api`] asks discovery whether a 404 means that the cluster lacks the API.
 //! - kube's retry layer repeats the request while the server is overloaded.
 //! - [`transport`] adds the credentials, selects a connection and checks the response.
 
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::Request;
 use http::header::{HeaderValue, USER_AGENT};
@@ -41,6 +43,7 @@ use self::concurrency_limit::ConcurrencyLimiter;
 use self::credentials::CredentialsProvider;
 pub use self::error::ConnectError;
 pub(crate) use self::error_response::NoCredentialsSent;
+use self::error_response::recognize_missing_api;
 pub use self::kubeconfig::find_cluster;
 pub(crate) use self::limited_body::is_response_too_large;
 pub(crate) use self::priority_mutex::{PriorityGuard, PriorityMutex};
@@ -219,6 +222,9 @@ impl ApiServer {
             .option_layer(config.auth_layer()?)
             .map_err(BoxError::from)
             .service_fn(move |request| Arc::clone(&transport).send(request));
+        let service = service.clone().and_then(|response| {
+            recognize_missing_api(response, || Client::new(service, "")).map(Ok::<_, BoxError>)
+        });
         let limiter = Arc::new(ConcurrencyLimiter::new(max_concurrent_requests, rate_limiter));
         let service = service_fn(move |request: Request<Body>| {
             let timeout = if request.method().is_safe() { READ_TIMEOUT } else { WRITE_TIMEOUT };

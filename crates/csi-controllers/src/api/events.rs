@@ -25,6 +25,7 @@ use tokio::time::sleep;
 
 use crate::api::error::ReconcileError;
 use crate::api::event_cause::{self, FailureCause};
+use crate::api::missing_api::has_cause;
 use crate::api::objects::Api;
 
 /// The API server's limit for the length of an Event's name.
@@ -239,11 +240,12 @@ impl EventWriter {
                 _ => true,
             };
             let may_retry = retries > 0 && is_outage;
+            let is_terminating = matches!(&error, kube::Error::Api(status) if has_cause(status, "NamespaceTerminating"));
             match ReconcileError::from(error) {
                 ReconcileError::ApiServerUnavailable(_) if may_retry => retries -= 1,
                 // A namespace that is being deleted also rejects events, but no permission is
                 // missing then.
-                ReconcileError::Forbidden(message) if !message.contains("being terminated") => {
+                ReconcileError::Forbidden(message) if !is_terminating => {
                     let warn =
                         || tracing::warn!("cannot write events: {}", printable_line(&message));
                     return self.forbidden_warning.call_once(warn);

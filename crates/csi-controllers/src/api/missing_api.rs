@@ -1,10 +1,13 @@
-//! Distinguishes an API that the cluster lacks from an object that does not exist.
+//! Distinguishes an API that the cluster lacks from a gateway's 404.
 //!
-//! The API server returns 404 for both, and its message for a missing API does not name the API.
-//! The HTTP client therefore replaces that message, because only the client still knows the path of
-//! the request.
+//! The API server's 404 for a missing API names neither an object nor the API. Its form depends on
+//! the Kubernetes version, and gateways send the same forms. The HTTP client therefore asks the API
+//! server's discovery whether it serves the resource, and then writes a response that names the API.
 
+use kube::Client;
 use kube::core::Status;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 /// The text that marks a 404 response as "the cluster lacks this whole API", as opposed to "this
@@ -26,81 +29,110 @@ const MIN_KUBERNETES_VERSIONS: [(&str, &str, &str); 6] = [
 /// The API groups whose CRDs are part of external-snapshotter.
 const SNAPSHOT_GROUPS: [&str; 2] = ["snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"];
 
-/// Returns a replacement for the body of a 404 response if the cluster lacks the whole API. The new
-/// body names the API, and tells the user what to install or upgrade. Returns `None` for any other
-/// 404 response.
-///
-/// `path` is the path of the request, without any path prefix that the server's URL has.
-pub(super) fn replace_not_found_body(path: &str, body: &[u8]) -> Option<String> {
-    let (api, plural) = parse_resource_path(path)?;
-    let group = api.split('/').next().unwrap_or_default();
-    if !is_unknown_api_response(body, &api) {
-        return None;
+/// A resource in one version of an API group. The core API is in no group, and is never missing.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct GroupResource {
+    /// The API group and its version, such as `storage.k8s.io/v1`.
+    pub(crate) api: String,
+    pub(crate) plural: String,
+}
+
+impl GroupResource {
+    /// Returns the resource of a request's path, which has no prefix of the server's URL.
+    pub(super) fn from_path(path: &str) -> Option<Self> {
+        let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+        let ["apis", group, version, rest @ ..] = segments.as_slice() else { return None };
+        let (["namespaces", _, plural, ..] | [plural, ..]) = rest else { return None };
+        Some(Self { api: format!("{group}/{version}"), plural: (*plural).to_owned() })
     }
-    let known_version = MIN_KUBERNETES_VERSIONS
-        .iter()
-        .find(|(known_api, known_plural, _)| *known_api == api && *known_plural == plural);
-    let advice = match known_version {
-        Some((.., version)) => format!("; this API needs Kubernetes {version} or later"),
-        None if SNAPSHOT_GROUPS.contains(&group) => {
-            format!("; install the CRD {plural}.{group} from a current external-snapshotter")
+
+    /// Returns whether the API server's discovery lists this resource.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a request fails, or if its response is not a discovery document.
+    pub(crate) async fn is_served(&self, client: &Client) -> kube::Result<bool> {
+        // The groups are listed first, because only a successful response proves anything.
+        let GroupList { groups } = read_discovery(client, "/apis").await?;
+        let mut versions = groups.iter().flat_map(|group| group.versions.iter().flatten());
+        if !versions.any(|version| version.group_version == self.api) {
+            return Ok(false);
         }
-        // Every cluster has the other resources of these groups, so the 404 comes from a gateway.
-        None if ["v1", "storage.k8s.io"].contains(&group) => return None,
-        None => String::new(),
-    };
-    let status = json!({
-        "kind": "Status",
-        "apiVersion": "v1",
-        "status": "Failure",
-        "code": 404,
-        "reason": "NotFound",
-        "message": format!("the API server does not serve {plural} in {api}{advice}"),
-        "details": {"causes": [{"reason": MISSING_API_CAUSE}]},
-    });
-    Some(status.to_string())
+        let ResourceList { resources } =
+            read_discovery(client, &format!("/apis/{}", self.api)).await?;
+        Ok(resources.iter().any(|resource| resource.name == self.plural))
+    }
+
+    /// Returns the body of a 404 response that names this missing resource, and tells the user what
+    /// to install or upgrade.
+    pub(super) fn to_not_found_body(&self) -> String {
+        let Self { api, plural } = self;
+        let group = api.split('/').next().unwrap_or_default();
+        let known_version = MIN_KUBERNETES_VERSIONS
+            .iter()
+            .find(|(known_api, known_plural, _)| known_api == api && known_plural == plural);
+        let advice = match known_version {
+            Some((.., version)) => format!("; this API needs Kubernetes {version} or later"),
+            None if SNAPSHOT_GROUPS.contains(&group) => {
+                format!("; install the CRD {plural}.{group} from a current external-snapshotter")
+            }
+            None => String::new(),
+        };
+        let status = json!({
+            "kind": "Status",
+            "apiVersion": "v1",
+            "status": "Failure",
+            "code": 404,
+            "reason": "NotFound",
+            "message": format!("the API server does not serve {plural} in {api}{advice}"),
+            "details": {"causes": [{"reason": MISSING_API_CAUSE}]},
+        });
+        status.to_string()
+    }
 }
 
 /// Whether an error from the API server means that the cluster lacks the whole API, and not only
 /// the requested object.
 pub(crate) fn is_missing_api(status: &Status) -> bool {
-    status
-        .details
-        .iter()
-        .flat_map(|details| &details.causes)
-        .any(|cause| cause.reason == MISSING_API_CAUSE)
+    has_cause(status, MISSING_API_CAUSE)
 }
 
-/// Whether the body of a 404 response is what the API server returns for an unknown API.
-///
-/// The server returns plain text for an unknown group, and a Status for an unknown resource in a
-/// known group. The Status for a missing object or namespace differs, because it contains a name.
-fn is_unknown_api_response(body: &[u8], api: &str) -> bool {
-    match serde_json::from_slice::<Status>(body) {
-        Ok(status) => {
-            status.message == "the server could not find the requested resource"
-                && status.details.is_none_or(|details| details.name.is_empty())
-        }
-        // Gateways that are written in Go return the same text. Every cluster has these two APIs,
-        // so for them the text comes from a gateway.
-        Err(_) => {
-            body.trim_ascii() == b"404 page not found"
-                && !["storage.k8s.io/v1", "coordination.k8s.io/v1"].contains(&api)
-        }
-    }
+/// Whether an error from the API server has this reason in `details.causes`.
+pub(super) fn has_cause(status: &Status, reason: &str) -> bool {
+    status.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == reason)
 }
 
-/// Returns the API version and the resource in a request's path, such as `storage.k8s.io/v1` and
-/// `csinodes`.
-fn parse_resource_path(path: &str) -> Option<(String, &str)> {
-    let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).collect();
-    let (api, rest) = match segments.as_slice() {
-        ["api", version, rest @ ..] => ((*version).to_owned(), rest),
-        ["apis", group, version, rest @ ..] => (format!("{group}/{version}"), rest),
-        _ => return None,
-    };
-    match rest {
-        ["namespaces", _, plural, ..] | [plural, ..] => Some((api, plural)),
-        [] => None,
-    }
+/// The response to `GET /apis`. The type of k8s-openapi would take any JSON object for an empty
+/// list.
+#[derive(Deserialize)]
+struct GroupList {
+    groups: Vec<Group>,
+}
+
+#[derive(Deserialize)]
+struct Group {
+    versions: Option<Vec<GroupVersion>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct GroupVersion {
+    group_version: String,
+}
+
+/// The response to `GET /apis/GROUP/VERSION`.
+#[derive(Deserialize)]
+struct ResourceList {
+    resources: Vec<NamedResource>,
+}
+
+#[derive(Deserialize)]
+struct NamedResource {
+    name: String,
+}
+
+/// Reads a discovery document. kube's own methods would log a response that they cannot parse.
+async fn read_discovery<T: DeserializeOwned>(client: &Client, path: &str) -> kube::Result<T> {
+    let request = http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
+    serde_json::from_str(&client.request_text(request).await?).map_err(kube::Error::SerdeError)
 }

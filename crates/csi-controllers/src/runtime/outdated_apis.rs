@@ -5,6 +5,7 @@ use csi_identity::ControllerCapability;
 use kube::Client;
 
 use crate::Controller;
+use crate::api::missing_api::GroupResource;
 use crate::config::resolved::ResolvedConfig;
 use crate::volumes::driver_info::DriverInfo;
 
@@ -111,15 +112,9 @@ impl RequiredApi {
         client: &Client,
         versions: &[&'static str],
     ) -> kube::Result<Option<&'static str>> {
-        // The groups are listed first, because the 404 for an unknown version would look like the
-        // error of a gateway.
-        let groups = client.list_api_groups().await?.groups;
-        let served = groups.iter().filter(|group| group.name == self.group);
-        let served: Vec<_> = served.flat_map(|group| &group.versions).collect();
         for version in versions {
-            let Some(api) = served.iter().find(|api| api.version == *version) else { continue };
-            let resources = client.list_api_group_resources(&api.group_version).await?.resources;
-            if resources.iter().any(|resource| resource.name == self.plural) {
+            let api = format!("{}/{version}", self.group);
+            if (GroupResource { api, plural: self.plural.to_owned() }).is_served(client).await? {
                 return Ok(Some(version));
             }
         }

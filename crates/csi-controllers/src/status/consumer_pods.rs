@@ -383,7 +383,7 @@ impl ConsumerPod {
         events: &[AggregatedEvent],
     ) -> bool {
         let shows_attachment = |event: &AggregatedEvent| {
-            let is_about_volume = event.volume.as_ref() == Some(&volume.name);
+            let is_about_volume = event.is_about(&volume.name);
             is_after_mount(event) || (is_about_volume && event.reason != "FailedAttachVolume")
         };
         let mut current_events = events.iter().filter(|event| event.last_time >= self.restarted_at);
@@ -494,7 +494,7 @@ impl ConsumerPod {
         };
         let latest = events
             .iter()
-            .filter(|event| event.volume.as_ref() == Some(&volume.name))
+            .filter(|event| event.is_about(&volume.name))
             .max_by_key(|event| (event.last_time, reason_order(event)))?;
         if !latest.is_warning || latest.last_time < self.restarted_at {
             return None;

@@ -69,6 +69,15 @@ pub(super) enum EventRank {
 }
 
 impl AggregatedEvent {
+    /// Returns whether the event is about this volume. No field says so. A message in unknown words
+    /// counts if it quotes the volume's name.
+    pub(super) fn is_about(&self, volume: &str) -> bool {
+        match &self.volume {
+            Some(name) => name == volume,
+            None => self.message.contains(&format!("\"{volume}\"")),
+        }
+    }
+
     /// Returns a sort key for the events of an object. The greatest key belongs to the event that
     /// best explains why an operation has not finished.
     ///

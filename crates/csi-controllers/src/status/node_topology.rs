@@ -95,8 +95,8 @@ impl NodeTopology {
             // The column has a list such as `Ready,SchedulingDisabled`.
             let health = match status.split(',').next() {
                 Some("Ready") => NodeHealth::Ready,
-                Some("") => NodeHealth::Unknown,
-                _ => NodeHealth::NotReady,
+                Some("NotReady" | "Unknown") => NodeHealth::NotReady,
+                _ => NodeHealth::Unknown,
             };
             topology.add_node(name, health, metadata);
         };

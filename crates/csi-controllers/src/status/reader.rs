@@ -461,9 +461,7 @@ impl ClusterReader {
             }
             code => {
                 let status: Status = serde_json::from_slice(&body).unwrap_or_default();
-                // The core API is never optional: a server without it is not an API server.
-                let is_optional_api = list.is_custom_resource
-                    || (list.api_path != CORE_API && is_missing_api(&status));
+                let is_optional_api = list.is_custom_resource || is_missing_api(&status);
                 if code == StatusCode::NOT_FOUND && is_optional_api {
                     return Ok(PageResponse::Refused(ListAccess::MissingApi(status.message)));
                 }

@@ -5,11 +5,13 @@
 //! server has sent them. An error body from any other sender is always replaced, because kube would
 //! log that body.
 
-use http::StatusCode;
+use http::{Response, StatusCode};
+use kube::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::api::missing_api;
+use super::limited_body::LimitedBody;
+use crate::api::missing_api::GroupResource;
 
 /// The HTTP status codes from which the controllers draw a conclusion, such as "the object does not
 /// exist" for 404. Only the API server can know that, so these codes are replaced by 502 if they
@@ -27,6 +29,9 @@ pub(super) enum ErrorResponse {
     /// The HTTP error response is misleading or unclear, like a proxy's error page, and is replaced
     /// by this status code and this body.
     Replaced(StatusCode, String),
+    /// The HTTP error response is a 404 that names no object of the request. It is replaced by 502
+    /// with this body, until [`recognize_missing_api`] finds that the cluster lacks the resource.
+    MaybeMissingApi(GroupResource, String),
 }
 
 /// The cause of HTTP 401 from an `http://` server. The client adds this value to the extensions of
@@ -76,9 +81,6 @@ impl ErrorResponse {
             if name.is_some_and(|name| path_contains_name(&name, path)) {
                 return Self::FromApiServer;
             }
-            if let Some(body) = missing_api::replace_not_found_body(path, body) {
-                return Self::Replaced(code, body);
-            }
         } else if status.is_some() {
             return Self::FromApiServer;
         }
@@ -87,9 +89,37 @@ impl ErrorResponse {
         // The API server itself returns some errors as plain text, such as 429.
         let sender = if is_misleading { "a proxy or gateway" } else { "the server" };
         let message = format!("{sender} has returned HTTP {code}");
-        let code = if is_misleading { StatusCode::BAD_GATEWAY } else { code };
-        Self::Replaced(code, failure_status(code, &message).to_string())
+        let new_code = if is_misleading { StatusCode::BAD_GATEWAY } else { code };
+        let body = failure_status(new_code, &message).to_string();
+        match GroupResource::from_path(path) {
+            Some(resource) if code == StatusCode::NOT_FOUND => {
+                Self::MaybeMissingApi(resource, body)
+            }
+            _ => Self::Replaced(new_code, body),
+        }
     }
+}
+
+/// Turns a replaced 404 back into a 404 that names the API, if the cluster lacks the requested
+/// resource. `discovery_client` is called only for such a response.
+pub(super) async fn recognize_missing_api(
+    mut response: Response<LimitedBody>,
+    discovery_client: impl FnOnce() -> Client,
+) -> Response<LimitedBody> {
+    let Some(resource) = response.extensions_mut().remove::<GroupResource>() else {
+        return response;
+    };
+    let is_missing = match resource.is_served(&discovery_client()).await {
+        Ok(is_served) => !is_served,
+        // Administrators can forbid discovery. That refusal also proves that the API server is reached.
+        Err(kube::Error::Api(status)) => status.code == StatusCode::FORBIDDEN,
+        Err(_) => false,
+    };
+    if is_missing {
+        *response.status_mut() = StatusCode::NOT_FOUND;
+        response.body_mut().set_buffered(resource.to_not_found_body().into_bytes());
+    }
+    response
 }
 
 fn failure_status(code: StatusCode, message: &str) -> Value {
@@ -137,7 +167,7 @@ mod tests {
                 "404 page not found".to_owned(),
                 Some(502),
             ),
-            (404, SNAPSHOT_CONTENT_PATH, "404 page not found\n".to_owned(), Some(404)),
+            (404, SNAPSHOT_CONTENT_PATH, "404 page not found\n".to_owned(), Some(502)),
             (403, PV_PATH, "<html>secret</html>".to_owned(), Some(502)),
             (302, PV_PATH, String::new(), Some(502)),
             (409, PV_PATH, String::new(), Some(502)),
@@ -147,6 +177,10 @@ mod tests {
             let code = StatusCode::from_u16(code).unwrap();
             let replacement_code = match ErrorResponse::classify(code, path, body.as_bytes()) {
                 ErrorResponse::FromApiServer => None,
+                ErrorResponse::MaybeMissingApi(_, body) => {
+                    assert!(path.starts_with("/apis/") && body.contains("502"), "{path} {body}");
+                    Some(502)
+                }
                 ErrorResponse::Replaced(code, body) => {
                     assert!(!body.contains("secret"), "{body}");
                     Some(code.as_u16())

@@ -36,6 +36,7 @@ use super::limited_body::{IdleTimeout, LimitedBody};
 use super::proxy::ApiServerProxy;
 use super::stream::{Stream, boxed};
 use super::{ApiServer, READ_TIMEOUT};
+use crate::api::missing_api::GroupResource;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -165,10 +166,11 @@ impl HttpTransport {
         if !response.status().is_success() {
             self.replace_misleading_error(&uri, &mut response).await?;
         }
-        if response.status().is_server_error() {
-            self.server.reconnect();
-        } else {
+        if !response.status().is_server_error() {
             self.server.has_responded.store(true, Ordering::Relaxed);
+        } else if response.extensions().get::<GroupResource>().is_none() {
+            // A missing API is no reason to reconnect. At a broken gateway, discovery fails next.
+            self.server.reconnect();
         }
         Ok(response)
     }
@@ -196,7 +198,15 @@ impl HttpTransport {
         } else {
             ErrorResponse::classify(response.status(), path, &body)
         };
-        if let ErrorResponse::Replaced(code, text) = error {
+        let replacement = match error {
+            ErrorResponse::FromApiServer => None,
+            ErrorResponse::Replaced(code, text) => Some((code, text)),
+            ErrorResponse::MaybeMissingApi(resource, text) => {
+                response.extensions_mut().insert(resource);
+                Some((StatusCode::BAD_GATEWAY, text))
+            }
+        };
+        if let Some((code, text)) = replacement {
             *response.status_mut() = code;
             body = text.into_bytes();
             response.headers_mut().remove(CONTENT_LENGTH);
