@@ -363,6 +363,21 @@ def test_pvcs_with_the_same_name_in_two_namespaces_have_separate_records(operato
     kubectl("delete namespace shop --timeout=120s")
 
 
+def test_a_404_from_a_gateway_does_not_skip_the_check_before_the_pvc_is_deleted(operator):
+    old = create_data()
+    # With --ignore-not-found, kubectl prints nothing for any 404.
+    patch = f"real patch pv/{old} --patch='spec: {{persistentVolumeReclaimPolicy: Delete}}' >&2"
+    hook = f"""case "$*" in
+    *"state: original"*) : >recorded;;
+    *'jsonpath={{.spec.volumeName}}') [ ! -e recorded ] || {{ {patch}; exit 0; }};;
+    esac"""
+    with operator.hook(hook):
+        operator.run(MOVE, 1)
+    assert pv() == old
+    start_application()
+    assert execute("data", "cat /data/file") == "monday\n"
+
+
 def test_the_records_of_the_first_release_are_continued_undone_and_finished(operator):
     old = create_data()
     with operator.release("dc1174ef"), operator.before("state: verified", 'real "$@"; kill -KILL 0'):

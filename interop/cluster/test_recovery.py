@@ -23,8 +23,12 @@ pytestmark = [pytest.mark.usefixtures("own_cluster"), pytest.mark.timeout(900)]
 
 SECOND, THIRD = MACHINES
 # Kills the command after the first request that has the text KILL_AFTER in its arguments.
+# A request with the text BLOCKED gets what kubectl prints for a gateway's 404.
 KUBECTL = f"""\
 #!/bin/sh
+case "$*" in *"${{BLOCKED:-no request}}"*)
+    echo "Error from server (NotFound): the server could not find the requested resource" >&2; exit 1;;
+esac
 {" ".join(cluster.PLAIN_KUBECTL)} "$@" || exit
 case "$*" in *"${{KILL_AFTER:-no request}}"*) kill -KILL $PPID;; esac
 """
@@ -201,6 +205,7 @@ def test_a_disk_moves_and_its_node_is_gone_for_good():
     kubectl("delete statefulset lost --cascade=foreground")
     create("lost", NODE)
     wait_on(NODE, "lost")
+    assert f"done: delete PV {lost}" not in run(f"{delete} --yes", code=1, blocked=f"persistentvolumes/{lost}")
     assert f"done: delete PV {lost}" in run(delete, answer="yes")
     assert lost not in kubectl("get pv") and "deletionTimestamp" not in get("lost")["metadata"]
     until("the snapshot is gone", lambda: [it["metadata"]["name"] for it in api(SNAPSHOTS)["items"]] == ["monday"])
@@ -290,7 +295,7 @@ def test_a_lost_disk_takes_only_its_own_volumes():
     until("the images are deleted", lambda: not shell(f"find {replacement.dir} {DATA} -name '*.img'"))
 
 
-def run(command, code=0, kill_after="", answer=None):
+def run(command, code=0, kill_after="", answer=None, blocked=""):
     """What a command prints on the operator's machine. With an answer, it has a terminal."""
     home = WORK / "operator"
     keyboard, terminal = pty.openpty()
@@ -298,7 +303,7 @@ def run(command, code=0, kill_after="", answer=None):
     ended = subprocess.run(
         [BUILT / "csi-driver-loop", *command.split(), f"--kubeconfig={WORK}/admin.kubeconfig"],
         cwd=home,
-        env=os.environ | {"PATH": f"{home}:{os.environ['PATH']}", "KILL_AFTER": kill_after},
+        env=os.environ | {"PATH": f"{home}:{os.environ['PATH']}", "KILL_AFTER": kill_after, "BLOCKED": blocked},
         stdin=terminal if answer else subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

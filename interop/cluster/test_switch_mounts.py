@@ -483,6 +483,13 @@ def test_any_failed_call_stops_the_script(words):
     assert not list((release.directory / "tmp").iterdir())
 
 
+def test_a_dry_run_without_the_known_heading_stops_the_script():
+    release = Release(3)
+    reworded = '#!/bin/sh\nPATH=${PATH#*:} helm "$@" | sed s/^MANIFEST:/OBJECTS:/'
+    release.write("reworded/helm", reworded).chmod(0o755)
+    release.stops(UNCHECKED, "expected the line MANIFEST:", UPGRADE, f"PATH={release.directory}/reworded:$PATH")
+
+
 def node_pods():
     """Returns the UIDs of the node pods that stay, once Kubernetes has acted on the DaemonSet."""
 

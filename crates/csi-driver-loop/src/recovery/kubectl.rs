@@ -106,10 +106,19 @@ impl Kubectl {
             }
             Step::ForgetDisk { pod, disk } => self.exec(pod, &["forget-disk", "--yes", disk])?,
         };
-        match checked_stdout(output) {
-            Err(error) if step.is_removal() && error.to_string().contains("(NotFound)") => Ok(()),
-            result => result.map(drop),
+        let result = checked_stdout(output).map(drop);
+        if result.is_err() && step.removed_object().is_some_and(|key| self.is_gone(key)) {
+            return Ok(());
         }
+        result
+    }
+
+    /// Returns whether an object surely does not exist. Only a successful list proves that, because
+    /// kubectl also reports a gateway's 404 as NotFound.
+    fn is_gone(&self, key: &ObjectKey) -> bool {
+        let selector = format!("--field-selector=metadata.name={}", key.name);
+        let found = self.list(&[key.kind], &["--namespace", &key.namespace, &selector]);
+        found.is_ok_and(|objects| objects.is_empty())
     }
 
     /// Runs kubectl with optional JSON on its standard input, and returns its output and exit

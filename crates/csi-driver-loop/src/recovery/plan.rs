@@ -165,15 +165,15 @@ impl Change {
 }
 
 impl Step {
-    /// Returns whether the step only deletes an object or removes its finalizers. Such a step
-    /// counts as successful if the object does not exist.
-    pub(super) fn is_removal(&self) -> bool {
+    /// Returns the object if the step only deletes it or removes its finalizers. Such a step counts
+    /// as successful if the object does not exist.
+    pub(super) fn removed_object(&self) -> Option<&ObjectKey> {
         match self {
-            Self::Delete { .. } => true,
-            Self::Patch { patch, .. } => {
-                patch.pointer("/metadata/finalizers") == Some(&Value::Null)
+            Self::Delete { key, .. } => Some(key),
+            Self::Patch { key, patch } => {
+                (patch.pointer("/metadata/finalizers") == Some(&Value::Null)).then_some(key)
             }
-            _ => false,
+            _ => None,
         }
     }
 }

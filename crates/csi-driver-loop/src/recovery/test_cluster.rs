@@ -197,7 +197,7 @@ impl ClusterState {
     /// terminating object that no finalizer or pod protects.
     fn apply_patch(&mut self, step: &Step, key: &ObjectKey, patch: &Value) {
         let Some(object) = self.objects.get_mut(key) else {
-            assert!(step.is_removal());
+            assert!(step.removed_object().is_some());
             return;
         };
         for field in ["/metadata/uid", "/metadata/resourceVersion"] {
