@@ -30,7 +30,7 @@ updates:
   - package-ecosystem: gomod
     # The modules in programs/kubelet and programs/plugins are old on purpose.
     # Those in programs/node-sidecars keep the dependency versions that upstream pins.
-    directories: [/interop, /interop/programs/go, /interop/programs/translation]
+    directories: [/interop, /interop/programs/add-ons, /interop/programs/go, /interop/programs/translation]
     schedule: {interval: monthly}
     groups:
       go: {patterns: ["*"]}

@@ -175,7 +175,8 @@ def test_the_kubelet_shows_the_health_of_volumes_and_disks():
 
 
 def health_of(name):
-    return json.dumps(api(f"{PODS}/{name}-0")["status"].get("volumeHealth"))
+    field = "volumeHealth" if cluster.version.is_before("1.38") else "volumeStatuses"
+    return json.dumps(api(f"{PODS}/{name}-0")["status"].get(field))
 
 
 def storage_health():

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from harness import cluster, conda, ginkgo, node_sidecars
 from harness.pages import ROOT, blocks
-from harness.processes import BUILT, INTEROP, TARGET, Argument, Failure, cargo, go, install
+from harness.processes import ADD_ONS, BUILT, INTEROP, TARGET, Argument, Failure, cargo, go, install, static_go
 from harness.versions import Versions
 
 # Programs that are not built here, and the Debian packages that have them
@@ -53,6 +53,12 @@ def common() -> None:
     install(cargo("stock-tonic", "registrar", "release"), "tonic-registrar")
     kubernetes = [] if Versions.of_run().control_plane else ["./programs/kubernetes"]
     with_kubernetes("build", "-o", f"{BUILT}/", *kubernetes, "tool")
+    add_ons("tool")
+
+
+def add_ons(*packages: str) -> None:
+    """Builds Go packages of programs/add-ons."""
+    static_go(ADD_ONS, f"{BUILT}/", *packages)
 
 
 def storage_suite() -> None:
@@ -85,8 +91,7 @@ def old_sidecars() -> None:
 
 def old_sidecar(package: str) -> None:
     """Builds a Go package of programs/old-sidecars. The pattern `tool` selects all its sidecars."""
-    command = ["go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", f"{OLD_SIDECARS}/", package]
-    subprocess.run(command, cwd=INTEROP / "programs/old-sidecars", env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+    static_go(INTEROP / "programs/old-sidecars", f"{OLD_SIDECARS}/", package)
 
 
 def archives() -> None:

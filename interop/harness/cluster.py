@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 from harness import host, versions
 from harness.control_plane import Launcher
 from harness.host import LOGS
-from harness.processes import BUILT, INTEROP, Argument, Failure, resident_bytes_of, wait_for
+from harness.processes import ADD_ONS, BUILT, INTEROP, Argument, Failure, resident_bytes_of, wait_for
 from harness.versions import Versions
 
 Json = dict[str, Any]
@@ -458,12 +458,17 @@ def connect() -> Callable[..., Json]:
 
 def module(name: str) -> Path:
     """The folder of a Go module that the cluster is built with."""
-    return Path(output(["go", "list", "-m", "-f", "{{.Dir}}", name], cwd=INTEROP).strip())
+    return Path(module_field(name, "Dir"))
 
 
 def release(name: str) -> str:
     """The version of a Go module that the cluster is built with."""
-    return output(["go", "list", "-m", "-f", "{{.Version}}", name], cwd=INTEROP).strip()
+    return module_field(name, "Version")
+
+
+def module_field(name: str, field: str) -> str:
+    directory = INTEROP if name == "k8s.io/kubernetes" else ADD_ONS
+    return output(["go", "list", "-m", "-f", f"{{{{.{field}}}}}", name], cwd=directory).strip()
 
 
 def helm(*arguments: Argument) -> str:

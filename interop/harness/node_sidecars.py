@@ -6,12 +6,11 @@ are not valid module versions, so the modules require pseudo-versions. To update
 """
 
 import json
-import os
 import re
 import subprocess
 from pathlib import Path
 
-from harness.processes import BUILT, PROGRAMS, Failure
+from harness.processes import BUILT, PROGRAMS, Failure, static_go
 
 REGISTRAR, LIVENESSPROBE = "csi-node-driver-registrar", "livenessprobe"
 # The project in github.com/kubernetes-csi for each binary
@@ -22,8 +21,7 @@ MODULES = PROGRAMS / "node-sidecars"
 def build() -> Path:
     """Builds both sidecars, statically linked as in their images. Returns the directory of the binaries."""
     for binary in PROJECTS:
-        command = ["go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", BUILT / binary, "tool"]
-        subprocess.run(command, cwd=MODULES / binary, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+        static_go(MODULES / binary, BUILT / binary, "tool")
     return BUILT
 
 

@@ -21,6 +21,8 @@ from harness.installation import install_once
 
 INTEROP = Path(__file__).resolve().parent.parent
 PROGRAMS = INTEROP / "programs"
+# The Go module of the upstream controllers, Helm and local-path-provisioner, which lag behind the newest Kubernetes
+ADD_ONS = PROGRAMS / "add-ons"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", INTEROP.parent / "target")).resolve()
 # Programs that cargo does not build
 BUILT = TARGET / "interop"
@@ -59,6 +61,12 @@ def go(package: str, module: Argument = "go", *, name: str = "") -> Path:
     program = BUILT / (name or Path(package).name)
     subprocess.run(["go", "build", "-ldflags=-s -w", "-o", program, package], cwd=PROGRAMS / module, check=True)
     return program
+
+
+def static_go(module: Path, output: Argument, *packages: str) -> None:
+    """Builds packages of a Go module, statically linked as in their images. The pattern `tool` selects its tools."""
+    command = ["go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", output, *packages]
+    subprocess.run(command, cwd=module, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
 
 
 def pinned(package: str, module: Argument = "go") -> str:
@@ -164,6 +172,8 @@ def _remove_empty_run() -> None:
 
 
 signal.signal(signal.SIGTERM, _terminate)
+# Another installed Go downloads this version as a module, even if it is configured not to switch by itself.
+os.environ["GOTOOLCHAIN"] = "go" + re.findall(r"^go (\S+)", (INTEROP / "go.mod").read_text(), re.MULTILINE)[0]
 BUILT.mkdir(parents=True, exist_ok=True)
 RUN.mkdir(parents=True, exist_ok=True)
 if "INTEROP_RUN" not in os.environ:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from harness import node_sidecars
 from harness.pages import ROOT
-from harness.processes import INTEROP, Failure
+from harness.processes import ADD_ONS, Failure
 
 # The numbers of a version, such as (1, 14) or (6, 4, 1)
 Version = tuple[int, ...]
@@ -39,7 +39,7 @@ class Sidecar:
 
     def pinned_module(self) -> tuple[str, str]:
         """Returns the path and the version of the Go module from which the tests build the sidecar."""
-        directory = node_sidecars.MODULES / self.binary if self.runs_on_nodes else INTEROP
+        directory = node_sidecars.MODULES / self.binary if self.runs_on_nodes else ADD_ONS
         pattern = rf"^\t(github.com/kubernetes-csi/{self.project}(?:/v\d+)?) (v\S+)"
         path, version = find_groups(directory / "go.mod", pattern)
         return path, version

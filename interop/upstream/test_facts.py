@@ -5,11 +5,13 @@ import re
 import pytest
 
 from harness.pages import ROOT
-from upstream.facts import SIDECARS, csi_version, format_version, kubernetes_range
+from upstream.facts import SIDECARS, csi_version, find_groups, format_version, kubernetes_range
 
 CSI = format_version(csi_version())
 OLDEST, NEWEST = map(format_version, kubernetes_range())
-FEATURE = NEWEST.replace(".", "_")
+# The newest version feature of k8s-openapi, which can be older than the newest Kubernetes
+[FEATURE] = find_groups(ROOT / "justfile", r"k8s-openapi/v(\S+)")
+[GO] = find_groups(ROOT / "interop/go.mod", r"^go (\S+)")
 # A file, the text around a version with # in place of the version, and the expected version
 COPIES = [
     ("crates/csi-identity-cli/build.rs", "CSI #", CSI),
@@ -23,8 +25,8 @@ COPIES = [
     ("docs/reference/cli.md", "kubelet version, # or later", OLDEST),
     ("crates/csi-testkit/src/kubelet/options.rs", "Kubernetes, from #", OLDEST),
     ("interop/harness/versions.py", r'PINNED = \["#\.', OLDEST),
-    ("README.md", "tests pass on Kubernetes .* and #", NEWEST),
-    ("README.zh-CN.md", "# 上通过", NEWEST),
+    ("README.md", r"tests pass on Kubernetes .* and #\.\d", NEWEST),
+    ("README.zh-CN.md", r"和 #\.\d\S* 上通过", NEWEST),
     ("docs/reference/platforms.md", "Kubernetes # is the version that the tests build", NEWEST),
     ("interop/go.mod", r"k8s.io/kubernetes v#\.", NEWEST),
     ("interop/go.mod", r"=> k8s.io/\S+ v#\.", "0" + NEWEST[1:]),
@@ -33,7 +35,7 @@ COPIES = [
     ("crates/csi-controllers/src/lib.rs", "` to `v#`", FEATURE),
     ("docs/reference/controller-service.md", "at most `v#`", FEATURE),
     ("interop/local/test_tutorial.py", r'features = \["v#"', FEATURE),
-    ("justfile", "k8s-openapi/v#", FEATURE),
+    ("interop/README.md", "Go #", GO),
 ]
 for sidecar in SIDECARS:
     oldest, newest = map(format_version, sidecar.known_versions())
@@ -45,7 +47,7 @@ for sidecar in SIDECARS:
         )
     )
     if not sidecar.runs_on_nodes:
-        COPIES.append(("interop/go.mod", rf"csi/{sidecar.project}/v\d+ v#", newest))
+        COPIES.append(("interop/programs/add-ons/go.mod", rf"csi/{sidecar.project}/v\d+ v#", newest))
         COPIES.append(("docs/reference/verify-manifests.md", rf"{sidecar.binary} \| v# to", oldest))
         COPIES.append(("docs/reference/verify-manifests.md", rf"{sidecar.binary} \| v\S+ to v#", newest))
     if sidecar.job in ("Provisioner", "Resizer", "Snapshotter"):

@@ -6,7 +6,7 @@ runs:
     - run: scripts/runner rust
       shell: bash
     - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
-      with: {go-version: "1.26", check-latest: true, cache: false}
+      with: {go-version-file: interop/go.mod, cache: false}
     # .ci/run installs its linters with pip, which must not change the system's Python.
     - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
       with: {python-version: "3.11"}
