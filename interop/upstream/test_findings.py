@@ -34,6 +34,8 @@ def modules(monkeypatch, tmp_path):
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
         monkeypatch.setenv("GOPROXY", f"http://127.0.0.1:{server.server_port}")
         monkeypatch.setenv("GOSUMDB", "off")
+        # This proxy has no toolchain.
+        monkeypatch.setenv("GOTOOLCHAIN", "local")
         monkeypatch.setenv("GOMODCACHE", str(tmp_path))
         yield responses
         server.shutdown()

@@ -102,12 +102,13 @@ async fn a_404_from_a_gateway_means_neither_that_a_snapshot_nor_that_its_api_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_api_is_recognized_if_the_api_server_forbids_discovery() {
+async fn a_404_is_an_error_that_names_the_cause_if_discovery_fails() {
     let api = FakeApiServer::new();
-    api.remove_api("csinodes");
     api.forbid("GET apis");
-    let report = csi_controllers::status::read(api.client(), None, TEST_TIMEOUT).await.unwrap();
-    assert_eq!(report.unchecked, [MISSING_CSI_NODES_MESSAGE]);
+    let client =
+        FakeApiServer::client_for(api.gateway_dialer("/apis/snapshot", NotFoundForm::Status));
+    let error = csi_controllers::status::read(client, None, TEST_TIMEOUT).await.unwrap_err();
+    assert!(error.to_string().contains("discovery has failed: a fault that the test"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

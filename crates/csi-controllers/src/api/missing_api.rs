@@ -134,5 +134,10 @@ struct NamedResource {
 /// Reads a discovery document. kube's own methods would log a response that they cannot parse.
 async fn read_discovery<T: DeserializeOwned>(client: &Client, path: &str) -> kube::Result<T> {
     let request = http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
-    serde_json::from_str(&client.request_text(request).await?).map_err(kube::Error::SerdeError)
+    // The parser's error can quote the response.
+    serde_json::from_str(&client.request_text(request).await?).map_err(|_| {
+        kube::Error::Service(
+            format!("a proxy or gateway has replaced the response for {path}").into(),
+        )
+    })
 }

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::limited_body::LimitedBody;
+use crate::api::error::format_with_causes;
 use crate::api::missing_api::GroupResource;
 
 /// The HTTP status codes from which the controllers draw a conclusion, such as "the object does not
@@ -109,16 +110,19 @@ pub(super) async fn recognize_missing_api(
     let Some(resource) = response.extensions_mut().remove::<GroupResource>() else {
         return response;
     };
-    let is_missing = match resource.is_served(&discovery_client()).await {
-        Ok(is_served) => !is_served,
-        // Administrators can forbid discovery. That refusal also proves that the API server is reached.
-        Err(kube::Error::Api(status)) => status.code == StatusCode::FORBIDDEN,
-        Err(_) => false,
+    let body = match resource.is_served(&discovery_client()).await {
+        Ok(true) => return response,
+        Ok(false) => {
+            *response.status_mut() = StatusCode::NOT_FOUND;
+            resource.to_not_found_body()
+        }
+        Err(error) => {
+            let message =
+                format!("HTTP 404, and discovery has failed: {}", format_with_causes(&error));
+            failure_status(response.status(), &message).to_string()
+        }
     };
-    if is_missing {
-        *response.status_mut() = StatusCode::NOT_FOUND;
-        response.body_mut().set_buffered(resource.to_not_found_body().into_bytes());
-    }
+    response.body_mut().set_buffered(body.into_bytes());
     response
 }
 
