@@ -360,6 +360,31 @@ def test_the_script_checks_the_cluster_and_namespace_that_helm_uses(helm):
         (f"HELM_KUBECAFILE={WORK}/apiserver.crt", direct),
     ]:
         release.stops(AT_RISK, CHANGED, f"upgrade acme ./chart {flags} {NEW_POD}", prefix)
+
+
+@both_helms
+def test_a_token_from_the_environment_is_used_but_is_in_no_arguments(helm):
+    release = Release(helm)
+    kubectl("create serviceaccount deployer --namespace=storage")
+    kubectl("create rolebinding deployer -n storage --clusterrole=cluster-admin --serviceaccount=storage:deployer")
+    token = kubectl("create token deployer --namespace=storage").strip()
+    for name in ("helm", "kubectl"):
+        release.write(f"recording/{name}", FAULTY_TOOL).chmod(0o755)
+    config = {
+        "clusters": [{"name": "a", "cluster": {"server": f"https://{ADDRESS}", "insecure-skip-tls-verify": True}}],
+        "users": [{"name": "a", "user": {"token": "expired"}}],
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "current-context": "a",
+    }
+    release.write("expired", json.dumps(config))
+    release.user.environment["HELM_KUBETOKEN"] = token
+    direct = f"KUBECONFIG=missing HELM_KUBEAPISERVER=https://{ADDRESS} HELM_KUBEINSECURE_SKIP_TLS_VERIFY=true"
+    for settings in ("KUBECONFIG=expired", direct):
+        prefix = f"{settings} PATH={release.directory}/recording:$PATH"
+        release.stops(AT_RISK, CHANGED, f"{UPGRADE} {NEW_POD}", prefix)
+        release.accepts(UPGRADE, prefix)
+    calls = (release.directory / "calls").read_text()
+    assert "get daemonset" in calls and token not in calls
     release.accepts("--kube-context driver rollback acme 1")
 
 

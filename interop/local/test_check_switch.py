@@ -7,7 +7,7 @@ import pytest
 
 from harness.pages import ROOT
 
-ARGUMENTS = ["storage", "deploy/disk", "ours:1", "shop", "db-0", "/my data"]
+ARGUMENTS = ["storage", "deploy/disk", "ours:1", "shop", "db-0"]
 NEW_POD = "new ReplicaSet disk-b2 b2 <none> driver:1,ours:1"
 OLD_POD = "old ReplicaSet disk-a1 a1 <none> driver:1,upstream:1"
 STUB = """#!/bin/sh
@@ -16,7 +16,7 @@ case "$*" in
 $FAILING) exit "$CODE" ;;
 "get pods"*) echo "$PODS" ;;
 *default-container*) echo "$CONTAINER" ;;
-*containers*"${CONTAINER:-[0]}"*volumeMounts*) echo "$MOUNTS" ;;
+*containers*"${CONTAINER:-[0]}"*volumeMounts*volumeDevices*) echo "$MOUNTS"; echo "$DEVICES" ;;
 *'"data")].persistentVolumeClaim'*) echo "$PVC" ;;
 *'"data")].ephemeral'*) echo "$EPHEMERAL" ;;
 *'"data")].csi'*) echo "$INLINE" ;;
@@ -34,10 +34,11 @@ def check(folder):
         (folder / name).write_text(STUB)
         (folder / name).chmod(0o755)
 
-    def run(code, *flags, **variables):
+    def run(code, *flags, path="/my data", **variables):
         (folder / "calls").write_text("")
         defaults = {"PATH": f"{folder}:{os.defpath}", "WORKLOAD": "Deployment disk", "PODS": NEW_POD, "CODE": "1"}
-        command = [ROOT / "deploy/check-switch", *ARGUMENTS, *flags]
+        defaults |= {"MOUNTS": "data /my data", "INLINE": "disk.io"}
+        command = [ROOT / "deploy/check-switch", *ARGUMENTS, path, *flags]
         ended = subprocess.run(
             command, env=defaults | variables, cwd=folder, capture_output=True, text=True, check=False
         )
@@ -72,10 +73,28 @@ def test_only_a_problem_of_the_volumes_driver_fails_the_check(check, volume):
     check(1, MOUNTS=mounts, FAILING="status disk.io", **volume)
 
 
-@pytest.mark.parametrize("volume", [{}, {"PVC": "db-0-data", "FAILING": "get pv/*"}])
-def test_all_drivers_are_checked_if_the_volumes_driver_is_unknown(check, volume):
-    _, calls = check(0, MOUNTS="data /my data", **volume)
-    assert calls.endswith("|status|")
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"path": "/tmp"},
+        {"path": "/"},
+        {"path": "/my data 2"},
+        {"path": "/my data/../tmp"},
+        {"path": "my data"},
+        {"MOUNTS": "data /my data/inner"},
+        {"MOUNTS": ""},
+        {"INLINE": ""},
+        {"PVC": "db-0-data", "PV": " "},
+    ],
+)
+def test_a_path_on_no_csi_volume_gives_no_verdict_and_is_not_written(check, case):
+    errors, calls = check(2, **case)
+    assert "on no CSI volume" in errors and "exec|" not in calls
+
+
+def test_a_raw_block_volume_can_be_read(check):
+    _, calls = check(0, "--read-only", path="/dev/db", MOUNTS="", DEVICES="data /dev/db")
+    assert calls.endswith("|status|disk.io|")
 
 
 def test_read_only_neither_writes_nor_deletes(check):
@@ -106,7 +125,7 @@ def test_digests_terminating_pods_and_other_workloads_are_accepted(check, other_
         ({"PODS": ""}, "has no running pod"),
         ({"FAILING": "exec* dd *"}, "pod db-0 cannot use /my data"),
         ({"FAILING": "exec* rm *"}, "pod db-0 cannot use /my data"),
-        ({"FAILING": "status"}, "status reports a problem"),
+        ({"FAILING": "status *"}, "status reports a problem"),
     ],
 )
 def test_a_failed_check_is_named(check, variables, message):
@@ -124,7 +143,14 @@ def test_without_a_wait_the_pods_decide(check, strategy, flags, image, code):
 
 @pytest.mark.parametrize(
     "variables",
-    [{"FAILING": "get deploy*"}, {"FAILING": "get pods*"}, {"FAILING": "status", "CODE": "2"}, {"WORKLOAD": "List"}],
+    [
+        {"FAILING": "get deploy*"},
+        {"FAILING": "get pods*"},
+        {"FAILING": "get pod/*"},
+        {"FAILING": "get pv/*", "PVC": "db-0-data"},
+        {"FAILING": "status *", "CODE": "2"},
+        {"WORKLOAD": "List"},
+    ],
 )
 def test_an_unreadable_cluster_or_workload_gives_no_verdict(check, variables):
     check(2, **variables)
