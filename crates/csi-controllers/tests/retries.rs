@@ -1,14 +1,18 @@
 //! Tests that a failing call gets a backoff, is retried early when the storage may have recovered,
 //! and is not retried once it is no longer needed.
 
+use std::future::pending;
 use std::iter::repeat_n;
 use std::time::Duration;
 
 use csi_controllers::Controller;
 use csi_identity::ControllerCapability::PublishUnpublishVolume;
+use grpc_socket::{Channel, Endpoint, Listener};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
+use tonic::body::Body;
+use tower::Service;
 
 use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::DRIVER_NAME;
@@ -253,4 +257,30 @@ async fn an_attached_volume_loses_its_attach_error_if_the_driver_has_no_list_vol
     eventually("the error is gone", || attachment(&cluster)["status"] == json!({"attached": true}))
         .await;
     assert_eq!(cluster.driver.call_count(ATTACH_METHOD), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_volume_of_a_deleted_pvc_is_deleted_after_an_aborted_call_whose_message_is_not_utf_8() {
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    // A driver in Rust cannot send such a message, so a proxy replaces it.
+    let driver = Channel::new(cluster.plugin_options.endpoint.clone(), &Default::default());
+    let proxy = axum::Router::new().fallback(async move |request: axum::extract::Request| {
+        let mut response = driver.clone().call(request.map(Body::new)).await.unwrap();
+        if let Some(message) = response.headers_mut().get_mut("grpc-message") {
+            *message = "l%E4uft".parse().unwrap();
+        }
+        response
+    });
+    let endpoint = Endpoint::from_path(cluster.directory.path().join("proxy.sock")).unwrap();
+    let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
+    tokio::spawn(grpc_socket::serve(listener, proxy.into(), Default::default(), pending()));
+    cluster.plugin_options.endpoint = endpoint;
+
+    cluster.driver.fail_next_calls([Status::aborted("running")]);
+    cluster.create_pvc("data", &[]);
+    cluster.run_controllers();
+    eventually("the call has failed", || !cluster.event_messages("ProvisioningFailed").is_empty())
+        .await;
+    cluster.delete_pvc("data");
+    eventually("the volume is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
 }

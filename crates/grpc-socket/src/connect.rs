@@ -37,7 +37,7 @@ use tower::Service;
 use crate::authority::{placeholder, replace_placeholder};
 use crate::connection::peek;
 use crate::path_error::explain_path_error;
-use crate::response::require_grpc;
+use crate::response::{repair_error_message, require_grpc};
 use crate::{Authority, Endpoint};
 
 /// The maximum size of the headers of a response, in bytes, which is the default of grpc-go. The
@@ -139,7 +139,8 @@ impl ConnectError {
 /// reason. Calls have no timeout. Clones share the connection.
 ///
 /// If a proxy responds without a gRPC status, the call fails with the code that gRPC assigns to the
-/// HTTP status, such as UNAVAILABLE for 502.
+/// HTTP status, such as UNAVAILABLE for 502. An error keeps its code even if its message is not
+/// UTF-8.
 #[derive(Clone, Debug)]
 pub struct Channel(Arc<ChannelState>);
 
@@ -229,7 +230,7 @@ impl Channel {
 }
 
 impl Service<Request<Body>> for Channel {
-    type Response = Response<Incoming>;
+    type Response = Response<Body>;
     type Error = Status;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Status>> + Send>>;
 
@@ -239,7 +240,9 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let state = Arc::clone(&self.0);
-        Box::pin(async move { require_grpc(state.send(request).await?).await })
+        Box::pin(
+            async move { require_grpc(repair_error_message(state.send(request).await?)).await },
+        )
     }
 }
 

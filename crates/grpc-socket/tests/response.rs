@@ -1,8 +1,8 @@
-//! Tests of the errors for HTTP responses that are not gRPC, such as a proxy's error page.
+//! Tests of the errors for HTTP responses that are not valid gRPC, such as a proxy's error page.
 
 use csi_proto::pluginregistration::v1::InfoRequest;
 use grpc_socket::Authority;
-use http::{HeaderMap, Response};
+use http::{HeaderMap, HeaderValue, Response};
 use hyper::body::Bytes;
 use tokio::net::UnixListener;
 use tonic::{Code, Status};
@@ -15,6 +15,8 @@ const ERROR_PAGE: &str = "<html>Bad Gateway</html>";
 enum Ending {
     WithoutTrailers,
     WithGrpcStatus(&'static str),
+    /// The trailers have the code ABORTED and this message.
+    Aborted(HeaderValue),
     Never,
 }
 
@@ -30,9 +32,18 @@ async fn error_for(head: http::response::Builder, body: &'static str, ending: En
         let mut sender = responder.send_response(head.body(()).unwrap(), false).unwrap();
         let is_last = matches!(ending, Ending::WithoutTrailers);
         sender.send_data(Bytes::from_static(body.as_bytes()), is_last).unwrap();
-        if let Ending::WithGrpcStatus(code) = ending {
-            let mut trailers = HeaderMap::new();
-            trailers.insert("grpc-status", code.parse().unwrap());
+        let mut trailers = HeaderMap::new();
+        match ending {
+            Ending::WithGrpcStatus(code) => {
+                trailers.insert("grpc-status", code.parse().unwrap());
+            }
+            Ending::Aborted(message) => {
+                trailers.insert("grpc-status", 10.into());
+                trailers.insert("grpc-message", message);
+            }
+            Ending::WithoutTrailers | Ending::Never => {}
+        }
+        if !trailers.is_empty() {
             sender.send_trailers(trailers).unwrap();
         }
         // This sends the response, and returns when the client disconnects.
@@ -90,5 +101,26 @@ async fn an_error_in_the_grpc_status_takes_precedence_over_the_http_status() {
         let in_headers = error_for(head().header("grpc-status", "8"), body, Ending::Never).await;
         let in_trailers = error_for(head(), body, Ending::WithGrpcStatus("8")).await;
         assert_eq!([in_headers.code(), in_trailers.code()], [Code::ResourceExhausted; 2]);
+    }
+}
+
+#[tokio::test]
+async fn an_error_keeps_its_code_and_the_readable_part_of_a_message_that_is_not_utf_8() {
+    for (sent, expected) in [
+        (&b"l%E4uft zu 5%2541"[..], "l\u{fffd}uft zu 5%41"),
+        (b"l\xe4uft", "l\u{fffd}uft"),
+        (b"cut: %E5%8D%B7%E5%8D", "cut: 卷\u{fffd}"),
+        (b"l%C3%A4uft zu 5%", "läuft zu 5%"),
+    ] {
+        let message = HeaderValue::from_bytes(sent).unwrap();
+        let head = || Response::builder().header("content-type", "application/grpc");
+        let with_status = head().header("grpc-status", "10").header("grpc-message", &message);
+        for error in [
+            error_for(with_status, "", Ending::Never).await,
+            error_for(head(), "", Ending::Aborted(message.clone())).await,
+            error_for(head().status(502), ERROR_PAGE, Ending::Aborted(message.clone())).await,
+        ] {
+            assert_eq!((error.code(), error.message()), (Code::Aborted, expected));
+        }
     }
 }
