@@ -102,9 +102,8 @@ async fn the_driver_logs_only_once_each_mount_check_that_an_old_kernel_does_not_
     }
     node.unstage(&volume).await.unwrap();
     let log = node.log();
-    for check in ["whether the kubelet sees a mount", "the values of mount options"] {
-        assert_eq!(log.matches(&format!("cannot check {check}")).count(), 1, "{log}");
-    }
+    assert_eq!(log.matches("cannot check").count(), 1, "{log}");
+    assert!(log.contains("cannot check the values of mount options"), "{log}");
 }
 
 /// Tests a restarted driver whose container has extra copies of the volume mounts. A hostPath

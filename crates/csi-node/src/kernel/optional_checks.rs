@@ -16,9 +16,6 @@ pub(crate) struct OptionalCheck {
     logged: Once,
 }
 
-/// The check that a new mount has propagated to the kubelet.
-pub(crate) static PROPAGATION: OptionalCheck =
-    OptionalCheck::new("whether the kubelet sees a mount", "openat2 of Linux 5.6");
 /// The check of mount option values by the kernel, before anything is mounted.
 pub(crate) static OPTION_VALUES: OptionalCheck = OptionalCheck::new(
     "the values of mount options before mounting",

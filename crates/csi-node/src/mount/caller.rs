@@ -1,17 +1,22 @@
 //! Checks that the kubelet sees a mount. Otherwise the pod would get an empty directory of the
 //! node.
 
-use std::path::Path;
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat, openat2};
+use rustix::fs::{Mode, OFlags, open, openat, readlinkat};
 use rustix::io::Errno;
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Status};
 
 use crate::kernel::inspect::call_on_mount;
 use crate::kernel::mount_point::{MountPoint, PATH_ONLY, PathStat, find_mount};
-use crate::kernel::optional_checks;
+
+/// The number of symlinks that Linux follows in one path.
+const MAX_SYMLINKS: u32 = 40;
 
 /// The process that sent a gRPC request, usually the kubelet.
 #[derive(Clone, Copy)]
@@ -78,16 +83,105 @@ impl RpcCaller {
 /// directory of `path` does not exist for that process, for example in a gRPC proxy.
 fn process_sees_other_file(pid: i32, path: &Path, expected: PathStat) -> Option<bool> {
     let root = open(format!("/proc/{pid}/root"), PATH_ONLY, Mode::empty()).ok()?;
-    // Symlinks in the path must be resolved inside the root directory of that process.
-    let parent =
-        match openat2(root, path.parent()?, PATH_ONLY, Mode::empty(), ResolveFlags::IN_ROOT) {
-            // The seccomp profile of an old container runtime returns EPERM for unknown calls.
-            Err(Errno::NOSYS | Errno::PERM) => {
-                optional_checks::PROPAGATION.log_skipped();
-                return None;
-            }
-            result => result.ok()?,
-        };
+    let parent = open_directory_in_root(root, path.parent()?)?;
     let file = openat(parent, path.file_name()?, PATH_ONLY | OFlags::NOFOLLOW, Mode::empty());
     Some(file.and_then(PathStat::from_file) != Ok(expected))
+}
+
+/// Opens a directory as a process with the root directory `root` would, so that absolute symlinks
+/// start at `root`. `openat2` does the same, but old kernels and seccomp profiles lack that call.
+fn open_directory_in_root(root: OwnedFd, path: &Path) -> Option<OwnedFd> {
+    // These are the directories from `root` down to the current directory.
+    let mut directories = vec![root];
+    let mut remaining = path.to_owned();
+    let mut symlink_count = 0;
+    while let Some(component) = remaining.components().next() {
+        let mut rest: PathBuf = remaining.iter().skip(1).collect();
+        match component {
+            Component::RootDir => directories.truncate(1),
+            Component::ParentDir if directories.len() > 1 => drop(directories.pop()),
+            Component::Normal(name) => match readlinkat(directories.last()?, name, []) {
+                Ok(target) if symlink_count < MAX_SYMLINKS => {
+                    symlink_count += 1;
+                    rest = Path::new(OsStr::from_bytes(target.as_bytes())).join(rest);
+                }
+                // The file is no symlink.
+                Err(Errno::INVAL) => {
+                    let flags = PATH_ONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW;
+                    directories.push(openat(directories.last()?, name, flags, Mode::empty()).ok()?);
+                }
+                _ => return None,
+            },
+            _ => {}
+        }
+        remaining = rest;
+    }
+    directories.pop()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::process::{self, Command};
+    use std::{env, fs};
+
+    use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+
+    use super::*;
+    use crate::kernel::namespace::run_in_private_namespace;
+
+    /// The environment variable that tells the test that it already runs under `strace`.
+    const IS_TRACED: &str = "CSI_NODE_TEST_IS_TRACED";
+
+    fn mount_tmpfs(path: &Path) {
+        mount("tmpfs", path, "tmpfs", MountFlags::empty(), None).unwrap();
+    }
+
+    /// Returns whether the main thread of this process sees the mount that this thread has at
+    /// `path`.
+    fn main_thread_sees(path: &Path) -> bool {
+        let caller = RpcCaller::Process(process::id().try_into().unwrap());
+        let mount_point = MountPoint::at(path).unwrap().unwrap();
+        let stat = PathStat::at(path).unwrap();
+        caller.check_sees_mount(&mount_point, stat, Duration::from_secs(60)).is_ok()
+    }
+
+    #[test]
+    #[ignore = "needs root and strace"]
+    fn without_openat2_a_mount_is_refused_only_if_the_caller_does_not_see_it() {
+        if env::var_os(IS_TRACED).is_none() {
+            for errno in ["ENOSYS", "EPERM"] {
+                let output = Command::new("unshare")
+                    .args(["--mount", "strace", "-f", "-o/dev/null", "-etrace=openat2"])
+                    .arg(format!("-einject=openat2:error={errno}"))
+                    .arg(env::current_exe().unwrap())
+                    .args(["--ignored", "without_openat2"])
+                    .env(IS_TRACED, "1")
+                    .output()
+                    .unwrap();
+                assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+            }
+            return;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        fs::create_dir_all(root.join("disk/kubelet/target")).unwrap();
+        symlink(root.join("disk/kubelet"), root.join("absolute")).unwrap();
+        symlink("disk/../absolute/.", root.join("relative")).unwrap();
+        let above_root = format!("{}{}/relative", "../".repeat(64), root.display());
+        symlink(above_root, root.join("above-root")).unwrap();
+        for parent in ["disk/kubelet", "absolute", "relative", "above-root"] {
+            let target = root.join(parent).join("target");
+            // No mount is shared, which is correct if the caller has the driver's namespace.
+            mount_tmpfs(&target);
+            assert!(main_thread_sees(&target), "{parent}");
+            unmount(&target, UnmountFlags::DETACH).unwrap();
+
+            let mount_and_check = || {
+                mount_tmpfs(&target);
+                main_thread_sees(&target)
+            };
+            assert!(!run_in_private_namespace(mount_and_check).unwrap(), "{parent}");
+        }
+    }
 }
