@@ -21,7 +21,7 @@ use clap::{Arg, ArgAction};
 use csi_identity::{AgentOptions, Endpoint};
 use csi_manifests::sidecars::boolean;
 
-use self::config::{AgentConfig, apply_checks};
+use self::config::AgentConfig;
 use crate::controllers::ControllerFlags;
 
 /// Register a driver with the kubelet, report its health, and run its controllers
@@ -78,8 +78,8 @@ impl AgentCommand {
             None => AgentConfig::discover(),
         };
         let is_registrar = options.register || options.kubelet_registration_path.is_some();
-        let initial_flags = match config.as_ref().and_then(AgentConfig::valid_file) {
-            Some(file) => flags.clone().merge_config_file(&file.settings, is_registrar),
+        let initial_flags = match &config {
+            Some(config) => flags.clone().merge_config_file(&config.settings(), is_registrar),
             None => flags.clone(),
         };
         ensure!(
@@ -90,32 +90,27 @@ impl AgentCommand {
         if replaces_upstream_registrar {
             agent = agent.imitate_node_driver_registrar();
         }
-        let mut watcher = match config {
+        let mut config = match config {
             Some(config) => Some(config.apply_and_watch(&agent)?),
             None => None,
         };
-        let checks = agent.checks();
         let monitor = agent.monitor();
         let start_controllers = |flags: ControllerFlags| {
             flags.start(endpoint.clone(), options.clone(), monitor.clone())
         };
         let mut controllers = start_controllers(initial_flags).await?;
         let apply_config_changes = async {
-            let Some(watcher) = &mut watcher else { return pending::<Infallible>().await };
+            let Some(config) = &mut config else { return pending::<Infallible>().await };
             loop {
-                let file = watcher.next_valid_file().await;
-                apply_checks(&file, &checks);
-                let new_flags = flags.clone().merge_config_file(&file.settings, is_registrar);
+                let settings = config.next_settings().await;
+                let new_flags = flags.clone().merge_config_file(&settings, is_registrar);
                 let is_running = controllers.update(&new_flags.settings);
                 if is_running {
                     continue;
                 }
                 match start_controllers(new_flags).await {
-                    Ok(new_controllers) => {
-                        controllers = new_controllers;
-                        watcher.record_result(Ok(()));
-                    }
-                    Err(error) => watcher.record_result(Err(error)),
+                    Ok(new_controllers) => controllers = new_controllers,
+                    Err(error) => config.watcher.record_result(Err(error)),
                 }
             }
         };

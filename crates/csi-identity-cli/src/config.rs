@@ -31,7 +31,7 @@ use deserializers::{
     deserialize_with_variables,
 };
 pub(crate) use file::ConfigFile;
-pub(crate) use reload::ConfigWatcher;
+pub(crate) use reload::{ConfigWatcher, FileVersion};
 use variables::Expanded;
 
 /// Check a configuration file, or show an example
@@ -255,6 +255,24 @@ impl FromStr for FileMode {
 }
 
 impl Settings {
+    /// Reads only `gate_on_readiness` and `publish_identity` from a file that has a mistake
+    /// elsewhere. Without these keys, the gate would be open and `status` would not show that the
+    /// mistake keeps the agent from being ready.
+    fn from_invalid_file(bytes: Vec<u8>) -> Self {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct ReadinessKeys {
+            #[serde(deserialize_with = "deserialize_scalar")]
+            gate_on_readiness: bool,
+            #[serde(deserialize_with = "deserialize_scalar")]
+            publish_identity: bool,
+        }
+        let text = text_file::without_json_comments(text_file::decode(bytes).unwrap_or_default());
+        let ReadinessKeys { gate_on_readiness, publish_identity } =
+            serde_saphyr::from_str(&text).unwrap_or_default();
+        Self { gate_on_readiness, publish_identity, ..Self::default() }
+    }
+
     /// Returns the names of the readiness checks that have the setting `on_failure: error`, which
     /// means that a restart of the driver may fix their failure.
     pub(crate) fn checks_that_ask_for_a_restart(&self) -> impl Iterator<Item = &str> {

@@ -124,7 +124,7 @@ impl ServeCommand {
         };
         let file = ConfigFile::read(&path)?;
         let driver = self.clone().build_driver(Some(&file))?;
-        let watcher = ConfigWatcher::start(path, Some(&file))?;
+        let watcher = ConfigWatcher::start(path, &file.clone().into())?;
         let serving =
             until_signal(|shutdown| self.serve_with_reload(driver, file, watcher, shutdown));
         crate::into_exit_code(serving.await)

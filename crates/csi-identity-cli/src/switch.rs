@@ -15,7 +15,7 @@ use csi_identity::{Check, read_limited};
 use csi_manifests::sidecars::{Job, Version};
 use csi_manifests::switch::{self, Config, Documents, Options, kube_version, sidecar_version};
 
-use crate::config::{ConfigFile, text_file};
+use crate::config::{ConfigFile, FileVersion, text_file};
 use crate::manifest_files::read_manifest_files;
 use crate::sidecars::agent_argument_validator;
 
@@ -126,7 +126,7 @@ impl SwitchCommand {
 /// become the content of a ConfigMap. A CA file with an absolute path is not read, and gets an
 /// entry in `warnings`.
 fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow::Result<Config> {
-    let ConfigFile { mut settings, bytes, .. } = ConfigFile::read(path)?;
+    let ConfigFile { mut settings, bytes, .. } = FileVersion::read(path).file?;
     let mut config = Config::default();
     config.path = Some(path.display().to_string());
     config.publishes_identity = settings.publish_identity;

@@ -197,6 +197,43 @@ fn an_invalid_config_file_is_fatal_for_the_agent_command_if_given_with_the_confi
 }
 
 #[test]
+fn an_agent_that_has_never_read_a_valid_config_file_is_not_ready_but_is_live_and_registers() {
+    for text in [Some("checks: [{name: pool, pth: /}]"), Some("checks: ["), Some(""), None] {
+        let node = TestNode::new();
+        let _driver = node.start_driver();
+        let file = text.map_or(node.path("config.yaml"), |text| write_config(&node, text));
+        let flags = format!("{} --http-endpoint=127.0.0.1:PORT", node.registration_flags());
+        let agent =
+            start_sidecar("csi-identity", &format!("agent -e {} {flags}", node.socket()), &file);
+        wait_for_response(&agent, "/readyz", 503, "config.yaml has not been valid since the start");
+        let _kubelet = node.start_kubelet_for(&agent, "");
+        wait_for_registration_state(&agent, "registered");
+        for path in ["/healthz", "/livez", "/registrationz"] {
+            assert_eq!(agent.http_get(path).status, 200, "{path}");
+        }
+
+        // The agent must not be ready between the repair and the first result of the file's check.
+        write_config(&node, "checks: [{name: pool, exec: [sleep, '60'], timeout: 50s}]");
+        wait_for_response(&agent, "/readyz", 503, "pool: not checked yet");
+        write_config(&node, "checks: []");
+        wait_for_response(&agent, "/readyz", 200, "ok");
+        write_config(&node, "checks: [");
+        wait_for_response(&agent, "/readyz?verbose", 200, "config.yaml is invalid");
+    }
+}
+
+#[test]
+fn a_registrar_follows_publish_identity_in_an_invalid_config_file_so_that_status_shows_the_reason()
+{
+    let node = TestNode::new();
+    let _driver = node.start_driver();
+    let file = write_config(&node, "chekcs: []\npublish_identity: true");
+    let args = format!("agent -e {} {}", node.socket(), node.registration_flags());
+    let agent = start_sidecar("csi-identity", &args, &file);
+    wait_for(|| agent.stderr().contains("no API server: --publish-identity"));
+}
+
+#[test]
 fn agent_command_warns_if_a_grpc_check_asks_for_both_probe_and_a_health_service() {
     let node = TestNode::new();
     let grpc = format!("{{endpoint: {}, service: csi, health_service: db}}", node.socket());

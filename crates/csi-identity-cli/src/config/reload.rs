@@ -5,7 +5,7 @@
 //!
 //! A thread reads the file every second. A new content is reported only after two reads in a row
 //! return that content, so that a half-written file is not applied. An invalid version is logged
-//! and shown in a metric, but never returned, so the previous settings stay in effect.
+//! and shown in a metric, and the previous settings stay in effect.
 
 use std::fmt::Write;
 use std::future::pending;
@@ -19,6 +19,7 @@ use anyhow::{anyhow, ensure};
 use csi_identity::{Fault, Metrics, ReadinessHandle};
 use tokio::sync::mpsc;
 
+use super::Settings;
 use super::file::{ConfigFile, read_bytes};
 
 /// The time between two reads of the configuration file. Polling is simpler than inotify, because
@@ -29,15 +30,56 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// which `csi-identity status` shows.
 const FAULT_NAME: &str = "configuration";
 
-/// The content of the configuration file, or the error message if the file could not be read.
-type ReadResult = Result<Vec<u8>, String>;
+/// The content of the configuration file, or the reason why the file could not be read.
+type ReadResult = Result<Vec<u8>, ReadError>;
 
-/// Watches one configuration file, and delivers each new valid version of the file.
+#[derive(Clone, PartialEq)]
+struct ReadError {
+    message: String,
+    is_missing: bool,
+}
+
+/// One version of a configuration file, which may be invalid or missing.
+pub(crate) struct FileVersion {
+    content: ReadResult,
+    pub(crate) file: anyhow::Result<ConfigFile>,
+}
+
+impl FileVersion {
+    pub(crate) fn read(path: &Path) -> Self {
+        Self::parse(path, read_content(path))
+    }
+
+    pub(crate) fn is_missing(&self) -> bool {
+        self.content.as_ref().is_err_and(|error| error.is_missing)
+    }
+
+    /// Returns the file's settings. Of an invalid file, returns only those that
+    /// [`Settings::from_invalid_file`] reads.
+    pub(crate) fn settings(&self) -> Settings {
+        match (&self.file, &self.content) {
+            (Ok(file), _) => file.settings.clone(),
+            (Err(_), Ok(bytes)) => Settings::from_invalid_file(bytes.clone()),
+            (Err(_), Err(_)) => Settings::default(),
+        }
+    }
+
+    fn parse(path: &Path, content: ReadResult) -> Self {
+        Self { file: parse_content(path, content.clone()), content }
+    }
+}
+
+impl From<ConfigFile> for FileVersion {
+    fn from(file: ConfigFile) -> Self {
+        Self { content: Ok(file.bytes.clone()), file: Ok(file) }
+    }
+}
+
+/// Watches one configuration file, and delivers each new version of the file.
 pub(crate) struct ConfigWatcher {
     path: PathBuf,
-    /// Receives each new version of the configuration file, or its parse error, from the thread
-    /// that polls the file.
-    changes: mpsc::Receiver<anyhow::Result<ConfigFile>>,
+    /// Receives each new version of the configuration file from the thread that polls the file.
+    changes: mpsc::Receiver<FileVersion>,
     /// The handle that adds an invalid configuration file to the driver's health problems, or
     /// `None` if an invalid file appears only in the log and the metrics.
     faults: Option<ReadinessHandle>,
@@ -48,17 +90,14 @@ pub(crate) struct ConfigWatcher {
 
 impl ConfigWatcher {
     /// Starts a thread that watches the configuration file at `path`. `initial` is the version that
-    /// the process already uses, or `None` if the file was missing or invalid at the start.
-    pub(crate) fn start(path: PathBuf, initial: Option<&ConfigFile>) -> io::Result<Self> {
+    /// the process has already read.
+    pub(crate) fn start(path: PathBuf, initial: &FileVersion) -> io::Result<Self> {
         let (sender, changes) = mpsc::channel(1);
         // A pipe, as from `--config <(...)`, can be read only once, so it is not watched.
         let is_special_file = path.metadata().is_ok_and(|metadata| !metadata.is_file());
         if !is_special_file {
             let watched_path = path.clone();
-            let initial_content = match initial {
-                Some(file) => Ok(file.bytes.clone()),
-                None => read_content(&path),
-            };
+            let initial_content = initial.content.clone();
             // Reading a file may hang, so the polling gets its own thread.
             thread::Builder::new()
                 .name("config".into())
@@ -84,22 +123,29 @@ impl ConfigWatcher {
         Self { faults: Some(faults), ..self }
     }
 
+    /// Waits until the configuration file changes, and returns the new version. Never returns if
+    /// the file is a pipe, which cannot change.
+    pub(crate) async fn next_version(&mut self) -> FileVersion {
+        let Some(version) = self.changes.recv().await else { return pending().await };
+        if let Ok(file) = &version.file {
+            let name = self.path.display();
+            tracing::info!(file = %name, checks = file.checks().count(), "configuration reloaded");
+        }
+        version
+    }
+
     /// Waits until the configuration file changes and is valid, and returns the new version.
-    /// Invalid versions are logged and skipped. Never returns if the file is a pipe, which cannot
-    /// change.
+    /// Invalid versions are logged and skipped.
     pub(crate) async fn next_valid_file(&mut self) -> ConfigFile {
-        while let Some(result) = self.changes.recv().await {
-            match result {
+        loop {
+            match self.next_version().await.file {
                 Ok(file) => {
-                    let name = self.path.display();
-                    tracing::info!(file = %name, checks = file.checks().count(), "configuration reloaded");
                     self.record_result(Ok(()));
                     return file;
                 }
                 Err(error) => self.record_result(Err(error)),
             }
         }
-        pending().await
     }
 
     /// Records whether the latest version of the configuration file could be applied: updates the
@@ -123,7 +169,7 @@ impl ConfigWatcher {
 fn poll_for_changes(
     path: &Path,
     mut last_reported: ReadResult,
-    changes: &mpsc::Sender<anyhow::Result<ConfigFile>>,
+    changes: &mpsc::Sender<FileVersion>,
 ) {
     let mut last_read = last_reported.clone();
     while !changes.is_closed() {
@@ -131,7 +177,7 @@ fn poll_for_changes(
         let content = read_content(path);
         // A half-written file may look valid but lack some checks, so two reads must agree.
         if content == last_read && content != last_reported {
-            _ = changes.blocking_send(parse_content(path, content.clone()));
+            _ = changes.blocking_send(FileVersion::parse(path, content.clone()));
             last_reported = content.clone();
         }
         last_read = content;
@@ -139,13 +185,16 @@ fn poll_for_changes(
 }
 
 fn read_content(path: &Path) -> ReadResult {
-    read_bytes(path).map_err(|error| format!("{error:#}"))
+    read_bytes(path).map_err(|error| ReadError {
+        message: format!("{error:#}"),
+        is_missing: error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::NotFound),
+    })
 }
 
-/// Parses a new version of the configuration file. An empty file is an error, so that an accidental
+/// Parses a version of the configuration file. An empty file is an error, so that an accidental
 /// truncation does not remove all readiness checks.
 fn parse_content(path: &Path, content: ReadResult) -> anyhow::Result<ConfigFile> {
-    let bytes = content.map_err(|error| anyhow!(error))?;
+    let bytes = content.map_err(|error| anyhow!(error.message))?;
     let file = ConfigFile::parse(path, bytes)?;
     let name = path.display();
     ensure!(!file.keys.is_empty(), "{name} is empty; to remove all checks, write `checks: []`");

@@ -345,6 +345,7 @@ fn switch_command_explains_the_mistake_in_invalid_manifests_or_flags() {
         (&valid_chart, "--keep=c7", r#"got "c7""#),
         (&valid_chart, "--sidecar-version=csi-resizer=2", "expected a version"),
         (&valid_chart, "--config=/none.yaml", "cannot read /none.yaml"),
+        (&valid_chart, "--config=/dev/null", "/dev/null is empty"),
         ("kind: A\n---\nkind: B\na: b: c\n", "", "invalid YAML in line 4"),
         ("{{- if .Values.a }}\nkind: A", "", "Helm template"),
         ("some words", "", "expected Kubernetes objects"),
