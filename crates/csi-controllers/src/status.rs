@@ -161,7 +161,7 @@ use self::wait_collection::WaitingObjects;
 pub use self::waiting::{Operation, Waiting};
 pub use self::workload_failures::WorkloadFailure;
 pub use crate::api::health_report::{Outage, Pause};
-pub use crate::node_status::annotation::{Condition, Identity};
+pub use crate::node_status::annotation::{Condition, IDENTITY_ANNOTATION_PREFIX, Identity};
 
 /// The annotations of a CSIDriver that name a namespace in which the driver is installed. An
 /// administrator sets the first annotation, and Helm sets the second.

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 /// The prefix of the key of the CSINode annotation in which a driver publishes its state. The rest
 /// of the key is the driver's name, which is always valid in an annotation key.
-pub(crate) const IDENTITY_ANNOTATION_PREFIX: &str = "csi-identity.github.io/";
+pub const IDENTITY_ANNOTATION_PREFIX: &str = "csi-identity.github.io/";
 
 /// The width in bytes at which the lines of the driver's CSINode annotation are wrapped.
 /// `kubectl describe` shows only 138 bytes of a line.

@@ -9,7 +9,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use csi_controllers::status::{
-    Driver, Identity, Leader, Node, NodeState, Operation, Pause, Waiting, WorkloadFailure,
+    Driver, IDENTITY_ANNOTATION_PREFIX, Identity, Leader, Node, NodeState, Operation, Pause,
+    Waiting, WorkloadFailure,
 };
 use serde::Serialize;
 
@@ -289,7 +290,15 @@ fn describe_node_states(driver: &Driver, severity: Severity) -> Vec<String> {
                 .map(|identity| identity.readiness.since)
                 .min();
             let since = earliest.map(|time| format!(" since {time}")).unwrap_or_default();
-            sentences.push(format!("{label} on {}{since}: {reason}", list_node_names(&nodes)));
+            let mut sentence = format!("{label} on {}{since}: {reason}", list_node_names(&nodes));
+            if state == NodeState::Stale && severity == Severity::Problem {
+                sentence = format!(
+                    "{sentence}; if the driver no longer publishes its identity, as after a \
+                     rollback, run `kubectl annotate csinode --all {IDENTITY_ANNOTATION_PREFIX}{}-`",
+                    driver.name
+                );
+            }
+            sentences.push(sentence);
         }
     }
     sentences

@@ -25,8 +25,13 @@ fn status_command_tolerates_the_replacement_of_a_node_plugin_pod_for_one_minute(
         remove_old_pod(cluster, EARLIER);
         cluster.add("pods", json!({"cells": ["a-b4n9z", "Pending", "0/2", "0", age, node]}));
     }
-    let cases: [StatusCase; 8] = [
+    let cases: [StatusCase; 9] = [
         (|_| {}, 1, "stale identity on a"),
+        (
+            |cluster| remove_old_pod(cluster, EARLIER),
+            1,
+            "run `kubectl annotate csinode --all csi-identity.github.io/disk.acme.io-`",
+        ),
         (
             |cluster| terminate_last_pod(cluster, NOW),
             0,
