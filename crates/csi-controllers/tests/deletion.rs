@@ -357,3 +357,19 @@ async fn a_node_keeps_a_volume_that_another_pv_begins_to_need_after_the_list() {
         assert_eq!(cluster.driver.call_count("DeleteVolume"), failure_count, "{case}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_keeps_a_released_volume_without_node_affinity_and_says_how_to_delete_it() {
+    let cluster = TestCluster::start().await;
+    put_bound_pvc_and_pv(&cluster, "data", "1Gi");
+    set_policy(&cluster, "data", "Delete");
+    let affinity = cluster.api.get(PVS, "data").unwrap()["spec"]["nodeAffinity"].take();
+    cluster.api.patch(PVS, "data", &json!({"spec": {"nodeAffinity": null}}));
+    cluster.delete_pvc("data");
+    cluster.run_controllers();
+    let remedy = "set spec.nodeAffinity to the volume's node, with the label topology.acme.io/node";
+    cluster.wait_for_event("VolumeFailedDelete", remedy).await;
+    assert_eq!(cluster.driver.call_count("DeleteVolume"), 0);
+    cluster.api.patch(PVS, "data", &json!({"spec": {"nodeAffinity": affinity}}));
+    eventually("the volume is deleted", || cluster.driver.call_count("DeleteVolume") == 1).await;
+}

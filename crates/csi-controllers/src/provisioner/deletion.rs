@@ -39,6 +39,7 @@ use crate::api::well_known_names::{
 };
 use crate::config::resolved::ResolvedConfig;
 use crate::runtime::context::ControllerContext;
+use crate::runtime::node_count::NodeCount;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::runtime::{call_tracking, clock};
@@ -46,6 +47,7 @@ use crate::volumes::attached_pvs::AttachedPvs;
 use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::csi_conversion;
 use crate::volumes::driver_info::{DRIVER_NAME_LABEL, DriverInfo};
+use crate::volumes::ownership::ObjectOwner;
 use crate::volumes::secrets::{self, PlaceholderValues};
 
 /// How long after the release of a local PV the provisioner assumes that a FAILED_PRECONDITION from
@@ -82,6 +84,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
         context: context.clone(),
         attached_pvs: driver_attaches.then(|| watches.attached_pvs()),
         references: PvReferenceIndex::watch(context, watches),
+        node_count: context.driver.local_node().map(|_| watches.node_count()),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
     if driver_attaches {
@@ -106,6 +109,8 @@ struct DeletionReconciler {
     /// The PVs that have a VolumeAttachment, or None if the driver does not attach volumes.
     attached_pvs: Option<AttachedPvs>,
     references: PvReferenceIndex,
+    /// The number of nodes, or None if this process manages the whole cluster.
+    node_count: Option<NodeCount>,
 }
 
 /// The next action that the provisioner has to take for a PV.
@@ -121,6 +126,9 @@ enum DeletionStep {
     DeleteVolume,
     /// Explain in an event that the volume stays, because no provisioner has created the PV.
     ReportKeptVolume,
+    /// Explain in an event that the local volume stays, because the PV does not say which node has
+    /// the volume.
+    ReportMissingAffinity,
     /// Label the PV with the names of the driver and of this node, so that the node can list its
     /// own PVs with a label selector.
     AddOwnershipLabels,
@@ -131,25 +139,29 @@ enum DeletionStep {
 fn next_step(pv: &PersistentVolume, driver: &DriverInfo, config: &ResolvedConfig) -> DeletionStep {
     let Some(spec) = &pv.spec else { return DeletionStep::Nothing };
     let Some(status) = &pv.status else { return DeletionStep::Nothing };
-    if !driver.may_delete_pv(pv) {
-        return DeletionStep::Nothing;
-    }
     let has_finalizer = pv.finalizers().iter().any(|name| name == PROVISIONER_FINALIZER);
     let is_being_deleted = pv.metadata.deletion_timestamp.is_some();
+    let policy = spec.persistent_volume_reclaim_policy.as_deref();
+    let phase = status.phase.as_deref();
+    let wants_deletion = (policy, phase) == (Some("Delete"), Some("Released"))
+        && (has_finalizer || !is_being_deleted);
+    match driver.deleter_of_pv(pv) {
+        ObjectOwner::ThisProcess => {}
+        ObjectOwner::UnspecifiedNode if wants_deletion => {
+            return DeletionStep::ReportMissingAffinity;
+        }
+        _ => return DeletionStep::Nothing,
+    }
     let is_kept = !config.delete_static_volumes && !driver.has_provisioned_pv(pv);
     let uses_finalizer = config.features.pv_finalizer && !is_kept;
     // The finalizer can come from a backup, or from a provisioner with other flags.
     if is_being_deleted && has_finalizer && !uses_finalizer {
         return DeletionStep::RemoveFinalizer;
     }
-    match (spec.persistent_volume_reclaim_policy.as_deref(), status.phase.as_deref()) {
-        (Some("Delete"), Some("Released")) if has_finalizer || !is_being_deleted => {
-            if is_kept {
-                DeletionStep::ReportKeptVolume
-            } else {
-                DeletionStep::DeleteVolume
-            }
-        }
+    if wants_deletion {
+        return if is_kept { DeletionStep::ReportKeptVolume } else { DeletionStep::DeleteVolume };
+    }
+    match (policy, phase) {
         (Some("Delete"), Some("Bound"))
             if uses_finalizer && !has_finalizer && !is_being_deleted =>
         {
@@ -231,6 +243,11 @@ impl Reconciler for DeletionReconciler {
                 events.emit_normal(pv.object_ref(&()), VOLUME_KEPT_REASON, &message);
                 Err(attempts.requeue_after(KEPT_EVENT_INTERVAL))
             }
+            DeletionStep::ReportMissingAffinity => {
+                self.context.metrics.set_waiting(Self::QUEUE_NAME, &id.key, false);
+                attempts.begin_step("find node", &id.uid)?;
+                Err(attempts.requeue_after(self.report_missing_affinity(id).await))
+            }
             DeletionStep::DeleteVolume => {
                 attempts.begin_step("delete", &id.uid)?;
                 call_tracking::set_call_namespace(csi_conversion::pvc_namespace(&pv));
@@ -251,6 +268,25 @@ impl Reconciler for DeletionReconciler {
 }
 
 impl DeletionReconciler {
+    /// Emits a warning about a released PV without node affinity, and returns the time until this
+    /// node repeats it. Every node reports that PV, so the time grows with the number of nodes.
+    async fn report_missing_affinity(&self, id: &ObjectId) -> Duration {
+        let topology = self.context.driver.local_topology();
+        let mut keys: Vec<_> =
+            topology.iter().flat_map(|topology| topology.segments.keys().cloned()).collect();
+        keys.sort();
+        let message = format!(
+            "the volume stays, because the PV has no node affinity; to delete the volume and its \
+             data, set spec.nodeAffinity to the volume's node, with the label {}",
+            keys.join(" and ")
+        );
+        self.report_failure(id, "", &message.into()).await;
+        match &self.node_count {
+            Some(node_count) => node_count.random_delay(KEPT_EVENT_INTERVAL).await,
+            None => KEPT_EVENT_INTERVAL,
+        }
+    }
+
     /// Calls DeleteVolume for the volume of a released PV.
     ///
     /// If another PV still needs the same volume, this function only emits a warning event and
@@ -431,6 +467,10 @@ mod tests {
         pv["metadata"]["finalizers"] = json!(["kubernetes.io/pv-protection"]);
     }
 
+    fn remove_affinity(pv: &mut Value) {
+        pv["spec"]["nodeAffinity"] = Value::Null;
+    }
+
     fn set_deletion_timestamp(pv: &mut Value) {
         pv["metadata"]["deletionTimestamp"] = json!("2026-01-02T03:04:05Z");
     }
@@ -464,6 +504,9 @@ mod tests {
                 |pv| pv["metadata"]["labels"] = Value::Null,
                 DeletionStep::AddOwnershipLabels,
             ),
+            ("Released", "Delete", remove_affinity, DeletionStep::ReportMissingAffinity),
+            ("Released", "Retain", remove_affinity, DeletionStep::Nothing),
+            ("Bound", "Delete", remove_affinity, DeletionStep::Nothing),
             ("Available", "Delete", |_| {}, DeletionStep::Nothing),
             ("Pending", "Delete", |_| {}, DeletionStep::Nothing),
             ("Failed", "Delete", |_| {}, DeletionStep::Nothing),
@@ -474,14 +517,13 @@ mod tests {
 
     #[test]
     fn the_provisioner_ignores_a_released_pv_that_belongs_to_another_driver_or_node() {
-        let changes: [fn(&mut Value); 5] = [
+        let changes: [fn(&mut Value); 4] = [
             |pv| {
                 pv["metadata"]["annotations"][PROVISIONED_BY_ANNOTATION] =
                     json!("other.csi.internal");
             },
             |pv| pv["spec"]["csi"]["driver"] = json!("other.csi.internal"),
             |pv| pv["spec"]["csi"] = Value::Null,
-            |pv| pv["spec"]["nodeAffinity"] = Value::Null,
             |pv| {
                 let terms = &mut pv["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
                 terms[0]["matchExpressions"][0]["values"] = json!(["node-2"]);

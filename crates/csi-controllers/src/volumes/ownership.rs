@@ -82,9 +82,9 @@ impl DriverInfo {
         })
     }
 
-    /// Returns whether this process is allowed to delete a PV's volume. This process must manage
-    /// the PV, and the PV must not come from another provisioner.
-    pub(crate) fn may_delete_pv(&self, pv: &PersistentVolume) -> bool {
+    /// Returns the process that is allowed to delete a PV's volume. This is the process that
+    /// manages the PV, unless the PV comes from another provisioner.
+    pub(crate) fn deleter_of_pv(&self, pv: &PersistentVolume) -> ObjectOwner {
         let is_csi = pv.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
         let is_from_this_driver = match pv.annotations().get(PROVISIONED_BY_ANNOTATION) {
             Some(provisioner) => {
@@ -93,7 +93,7 @@ impl DriverInfo {
             // A handwritten PV does not have the annotation.
             None => is_csi || self.is_migrated_to_driver(pv),
         };
-        is_from_this_driver && self.owner_of_pv(pv) == ObjectOwner::ThisProcess
+        if is_from_this_driver { self.owner_of_pv(pv) } else { ObjectOwner::OtherDriver }
     }
 
     /// Returns whether a PV says that this driver has provisioned it, or has taken it over from the
@@ -234,7 +234,8 @@ mod tests {
             ),
         ] {
             let pv = json!({"metadata": {"annotations": annotations}, "spec": {source: {}}});
-            assert_eq!(driver.may_delete_pv(&from_value(pv.clone()).unwrap()), expected, "{pv}");
+            let deleter = driver.deleter_of_pv(&from_value(pv.clone()).unwrap());
+            assert_eq!(deleter == ThisProcess, expected, "{pv}");
         }
     }
 
