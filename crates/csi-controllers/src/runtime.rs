@@ -16,6 +16,7 @@ pub(crate) mod metrics;
 pub(crate) mod node_count;
 pub(crate) mod object_cache;
 mod outdated_apis;
+pub(crate) mod pvc_watch_lag;
 pub(crate) mod queue;
 pub(crate) mod shared_watches;
 pub(crate) mod stuck_detection;

@@ -16,7 +16,7 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use axum::middleware::{map_request, map_request_with_state, map_response};
+use axum::middleware::{Next, from_fn, map_request, map_request_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use csi_controllers::test_support::{self, Dialer};
 use futures_util::{StreamExt, stream};
@@ -236,6 +236,25 @@ impl FakeApiServer {
                 (StatusCode::FORBIDDEN, axum::Json(status)).into_response()
             },
         )))
+    }
+
+    /// Returns a dialer like [`Self::slow_dialer`] that delays only the lists and watches of these
+    /// resources.
+    pub(crate) fn dialer_with_late_lists(
+        &self,
+        plurals: &'static [&str],
+        delay: Duration,
+    ) -> Dialer {
+        let delay_list = move |request: Request, next: Next| async move {
+            let is_late = request.method() == Method::GET
+                && plurals.iter().any(|plural| request.uri().path().ends_with(plural));
+            let response = next.run(request).await;
+            if is_late {
+                sleep(delay).await;
+            }
+            response
+        };
+        Self::dialer_for(self.router().layer(from_fn(delay_list)))
     }
 
     fn dialer_for(router: Router) -> Dialer {

@@ -203,10 +203,10 @@ impl<K: ApiObject> RunningWatch<K> {
         if self.object_count == 0 {
             (self.listener)(&Event::Init);
         }
+        self.set_version(Some(list.version));
         (self.listener)(&Event::InitDone);
         self.last_sync = Instant::now();
         self.session.record_streamed_list();
-        self.set_version(Some(list.version));
         Some(list.changes)
     }
 
@@ -239,13 +239,13 @@ impl<K: ApiObject> RunningWatch<K> {
                 self.watch_health.record_list_progress();
             }
         }
+        self.set_version(version);
         if is_list {
             (self.listener)(&Event::InitDone);
         }
         self.last_sync = Instant::now();
         self.max_listed_objects = 0;
         self.stream_refusals = 0;
-        self.set_version(version);
         Ok(())
     }
 

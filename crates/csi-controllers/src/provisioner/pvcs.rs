@@ -43,6 +43,7 @@ use crate::api::watch_index::WatchIndex;
 use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::object_cache::{CacheLookup, ObjectCache};
+use crate::runtime::pvc_watch_lag::PvcWatchLag;
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
 use crate::volumes::attributes_class;
@@ -66,7 +67,7 @@ pub(super) fn start(
     locations: &Arc<NodeLocationCache>,
     protection: Arc<SourceProtection>,
 ) {
-    let reconciler = PvcReconciler {
+    let mut reconciler = PvcReconciler {
         context: context.clone(),
         unfinished: unfinished.clone(),
         classes: classes.clone(),
@@ -74,6 +75,7 @@ pub(super) fn start(
         protection,
         pvc_cache: Arc::default(),
         unbound_pvs: WatchIndex::default(),
+        pvc_watch_lag: PvcWatchLag::default(),
     };
     // A node uses no cache, because with an outdated PVC two nodes could both create its volume.
     if context.driver.local_node().is_none() {
@@ -106,6 +108,7 @@ pub(super) fn finish_orphans(
         protection,
         pvc_cache: Arc::default(),
         unbound_pvs: WatchIndex::default(),
+        pvc_watch_lag: PvcWatchLag::default(),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
     for pvc_id in unfinished.deleted_pvc_ids() {
@@ -174,6 +177,7 @@ struct PvcReconciler {
     pvc_cache: Arc<Mutex<ObjectCache<PersistentVolumeClaim>>>,
     /// The names of the PVs that this process manages and whose phase is not `Bound`.
     unbound_pvs: WatchIndex<()>,
+    pvc_watch_lag: PvcWatchLag,
 }
 
 /// Returns whether this process has to create the volume for a PVC.
@@ -287,7 +291,8 @@ fn metric_labels(
 
 impl PvcReconciler {
     /// Adds the watch listeners that keep the cache of PVCs and the set of unbound PVs up to date.
-    fn keep_caches_updated(&self, watches: &mut SharedWatches) {
+    fn keep_caches_updated(&mut self, watches: &mut SharedWatches) {
+        self.pvc_watch_lag = watches.pvc_watch_lag();
         let pvc_cache = Arc::clone(&self.pvc_cache);
         let driver = Arc::clone(&self.context.driver);
         watches.pvc_listeners.push(Box::new(move |event| {
@@ -308,27 +313,28 @@ impl PvcReconciler {
     /// Returns the PVC with the given ID if this process has to create a volume for it.
     /// Returns `None` if no volume is needed, for example because the PVC's PV already exists.
     ///
-    /// The PVC comes from `cached_pvc`, or else from the API server.
+    /// The PVC comes from `cached_pvc` if the watches show that it has never had a PV. Otherwise
+    /// the PVC and its PV are read from the API server.
     async fn pvc_to_provision(
         &self,
         id: &ObjectId,
         cached_pvc: CacheLookup<PersistentVolumeClaim>,
     ) -> Result<Option<Box<PersistentVolumeClaim>>, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
-        let (pvc, is_from_cache) = match cached_pvc {
-            CacheLookup::NeedsWork(pvc) if pvc.metadata.uid == id.uid => (pvc, true),
-            _ => (Box::new(id.read_object(client).await?), false),
-        };
-        // The PV may exist although Kubernetes has not bound it yet. If this check misses the PV,
-        // CreateVolume is repeated.
-        let pv_name = generated_pv_name(&pvc, config);
-        let pv_may_exist = !is_from_cache
-            || !self.unbound_pvs.is_complete()
-            || self.unbound_pvs.get(&pv_name).is_some();
+        if let CacheLookup::NeedsWork(pvc) = cached_pvc
+            && pvc.metadata.uid == id.uid
+            && self.unbound_pvs.is_complete()
+            && self.unbound_pvs.get(&generated_pv_name(&pvc, config)).is_none()
+            && !self.pvc_watch_lag.is_behind()
+        {
+            return Ok(Some(pvc));
+        }
+        let pvc = Box::new(id.read_object(client).await?);
         if !needs_volume(&pvc, driver) {
             return Ok(None);
         }
-        if pv_may_exist && self.read_pv(&pv_name).await?.is_some() {
+        // The PV may exist although Kubernetes has not bound it yet.
+        if self.read_pv(&generated_pv_name(&pvc, config)).await?.is_some() {
             self.bypass_cache(id);
             return Ok(None);
         }

@@ -227,7 +227,7 @@ fn uid(object: &impl Resource) -> &str {
 /// Returns the resourceVersion of an object as a number, which Kubernetes increases with each
 /// change. Returns `None` if the resourceVersion is missing or not a number. The object is then not
 /// cached, and is always read from the API server.
-fn version(object: &impl Resource) -> Option<u64> {
+pub(super) fn version(object: &impl Resource) -> Option<u64> {
     object.meta().resource_version.as_ref()?.parse().ok()
 }
 

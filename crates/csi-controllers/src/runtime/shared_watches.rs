@@ -25,6 +25,7 @@ use crate::api::objects::{Api, ApiObject};
 use crate::api::watch::{InitialSync, WatchListener, WatchSession, WatchSpec};
 use crate::api::watch_index::WatchIndex;
 use crate::runtime::node_count::NodeCount;
+use crate::runtime::pvc_watch_lag::PvcWatchLag;
 use crate::volumes::attached_pvs::AttachedPvs;
 use crate::volumes::csi_conversion::csi_source;
 use crate::volumes::driver_info::DriverInfo;
@@ -58,6 +59,7 @@ pub(crate) struct SharedWatches {
     tasks: FuturesUnordered<BoxFuture<'static, Infallible>>,
     attached: Option<AttachedPvs>,
     node_count: Option<NodeCount>,
+    pvc_watch_lag: PvcWatchLag,
 }
 
 /// The callbacks of one watch, which get each event in the order of this list.
@@ -77,6 +79,7 @@ impl SharedWatches {
             tasks: FuturesUnordered::new(),
             attached: None,
             node_count: None,
+            pvc_watch_lag: PvcWatchLag::default(),
         }
     }
 
@@ -124,6 +127,16 @@ impl SharedWatches {
         handles
     }
 
+    /// Returns a value that tells whether the watch of PVCs is behind the deletion of a PV.
+    pub(crate) fn pvc_watch_lag(&mut self) -> PvcWatchLag {
+        let lag = self.pvc_watch_lag.clone();
+        self.pvc_listeners.push(Box::new(move |event| lag.on_pvc_event(event)));
+        let lag = self.pvc_watch_lag.clone();
+        let session = self.session.clone();
+        self.pv_listeners.push(Box::new(move |event| lag.on_pv_event(event, &session)));
+        self.pvc_watch_lag.clone()
+    }
+
     /// Returns the number of nodes that run the driver. The first call adds the task that counts
     /// them.
     pub(crate) fn node_count(&mut self) -> NodeCount {
@@ -165,6 +178,7 @@ impl SharedWatches {
                 _ = timeout(MAX_PVC_WATCH_DELAY, first_lists) => {}
                 Some(never) = self.tasks.next() => return never,
             }
+            self.pvc_watch_lag.on_pvc_watch_start();
             self.start_shared_watch(InitialSync::List, true, pvc_listeners, |_| true);
         } else {
             self.spread_resyncs();

@@ -177,6 +177,17 @@ impl WatchSession {
         self.0.watch_health.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
+    /// Returns the latest resourceVersion that a watch of `resource` has received. During the event
+    /// `InitDone`, this is the resourceVersion of the list.
+    pub(crate) fn watch_version(&self, resource: &str) -> Option<u64> {
+        let watches = self.health_of_watches();
+        watches
+            .iter()
+            .filter(|watch| watch.resource == resource)
+            .map(|watch| watch.version())
+            .max()?
+    }
+
     /// Sets a lower limit for the time between two resyncs, in which a watch reads all its objects
     /// again. The limit also applies if `--resync-period` is shorter.
     pub(crate) fn set_min_resync_interval(&self, interval: Duration) {
