@@ -1,9 +1,10 @@
 //! Tests volumes and StorageClasses of in-tree plugins that Kubernetes has migrated to CSI.
 
 use csi_controllers::Controller::{Attacher, Provisioner, Resizer};
-use csi_identity::ControllerCapability::{ExpandVolume, PublishUnpublishVolume};
+use csi_identity::ControllerCapability::{CloneVolume, ExpandVolume, PublishUnpublishVolume};
 use serde_json::{Value, json};
 
+use crate::expansion::put_bound_pvc_and_pv;
 use crate::replaced_objects::{delete_attachment_and_wait, force_delete};
 use crate::{TestCluster, eventually, shared_volumes};
 
@@ -12,7 +13,7 @@ use crate::{TestCluster, eventually, shared_volumes};
 async fn start_with_in_tree_pvc(driver: &str, plugin: &str) -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Provisioner).await;
     cluster.options.controllers.extend([Attacher, Resizer]);
-    cluster.replace_driver(driver, &[ExpandVolume, PublishUnpublishVolume]).await;
+    cluster.replace_driver(driver, &[CloneVolume, ExpandVolume, PublishUnpublishVolume]).await;
     let zone = "topology.ebs.csi.aws.com/zone";
     cluster.api.patch("nodes", "node-1", &json!({"metadata": {"labels": {zone: "eu-west-1a"}}}));
     let drivers = json!([{"name": driver, "nodeID": "i-1", "topologyKeys": [zone]}]);
@@ -255,5 +256,56 @@ async fn replacing_an_in_tree_storage_class_after_a_rejected_pv_repeats_create_v
         assert_eq!(spec["persistentVolumeReclaimPolicy"], "Retain");
         assert_eq!(spec["cinder"]["fsType"], fs_type);
         assert_eq!(cluster.driver.call_count("CreateVolume"), expected_calls);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_in_tree_cinder_class_refuses_a_clone_or_restore_whose_filesystem_would_have_to_grow() {
+    const CINDER: [&str; 2] = ["cinder.csi.openstack.org", "kubernetes.io/cinder"];
+    const CINDER_CSI: [&str; 2] = [CINDER[0]; 2];
+    const EBS: [&str; 2] = ["ebs.csi.aws.com", "kubernetes.io/aws-ebs"];
+    let clone = json!({"kind": "PersistentVolumeClaim", "name": "source"});
+    let restore =
+        json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "source"});
+    let way_on = "use a StorageClass with the provisioner cinder.csi.openstack.org";
+    let both_ways = format!("{way_on}, or request 1Gi and then expand the PVC");
+    for ([driver, plugin], source_size, size, mode, refusal) in [
+        (CINDER, Some("1Gi"), "2Gi", "Filesystem", Some(&*both_ways)),
+        (CINDER, None, "1Gi", "Filesystem", Some(way_on)),
+        (CINDER, Some("1Gi"), "1Gi", "Filesystem", None),
+        (CINDER, Some("2Gi"), "2Gi", "Filesystem", None),
+        (CINDER, Some("1Gi"), "2Gi", "Block", None),
+        (CINDER_CSI, Some("1Gi"), "2Gi", "Filesystem", None),
+        (EBS, Some("1Gi"), "2Gi", "Filesystem", None),
+    ] {
+        for source in [&clone, &restore] {
+            let cluster = start_with_in_tree_pvc(driver, plugin).await;
+            put_bound_pvc_and_pv(&cluster, "source", "1Gi");
+            let status = json!({"status": {"capacity": {"storage": source_size}}});
+            cluster.api.patch("persistentvolumeclaims", "source", &status);
+            let spec = json!({"spec": {"csi": {"driver": driver}, "volumeMode": mode}});
+            cluster.api.patch("persistentvolumes", "source", &spec);
+            let metadata = json!({"namespace": "default", "name": "source", "uid": "1"});
+            let status = json!({
+                "boundVolumeSnapshotContentName": "content",
+                "readyToUse": true,
+                "restoreSize": source_size,
+            });
+            cluster.api.put("volumesnapshots", json!({"metadata": metadata, "status": status}));
+            let content = json!({
+                "metadata": {"name": "content"},
+                "spec": {"driver": driver, "volumeSnapshotRef": {"uid": "1"}},
+                "status": {"snapshotHandle": "snap-1"},
+            });
+            cluster.api.put("volumesnapshotcontents", content);
+            let resources = json!({"requests": {"storage": size}});
+            let spec = json!({"dataSource": source, "volumeMode": mode, "resources": resources});
+            cluster.api.patch("persistentvolumeclaims", "data", &json!({"spec": spec}));
+            match refusal {
+                Some(text) => cluster.wait_for_event("ProvisioningFailed", text).await,
+                None => eventually("the PVC is bound", || cluster.is_bound("data")).await,
+            }
+            assert_eq!(cluster.driver.call_count("CreateVolume"), usize::from(refusal.is_none()));
+        }
     }
 }

@@ -106,6 +106,34 @@ pub(super) struct RequestedVolume<'a> {
     /// `Filesystem`) than its source had. If false, the VolumeSnapshotContent must allow the change
     /// with an annotation.
     pub(super) may_convert_mode: bool,
+    /// The in-tree plugin that the new PVC's StorageClass names, if any.
+    pub(super) in_tree_plugin: Option<InTreePlugin>,
+}
+
+impl RequestedVolume<'_> {
+    /// Fails if the new volume would keep the smaller filesystem of its source, which has
+    /// `source_bytes`, or an unknown size if that is 0.
+    ///
+    /// The Cinder driver grows that filesystem only if the PV has the attribute `resizeRequired`,
+    /// which an in-tree PV cannot store.
+    fn check_filesystem_can_grow(&self, source_bytes: i64) -> Result<(), String> {
+        if self.in_tree_plugin != Some(InTreePlugin::Cinder)
+            || self.volume_mode == "Block"
+            || self.size_bytes <= source_bytes
+        {
+            return Ok(());
+        }
+        let mut message = format!(
+            "an in-tree Cinder volume would keep the filesystem size of its source; use a \
+             StorageClass with the provisioner {}",
+            self.driver.name
+        );
+        if source_bytes > 0 {
+            let source_size = quantity::bytes_to_quantity(source_bytes).0;
+            message = format!("{message}, or request {source_size} and then expand the PVC");
+        }
+        Err(message)
+    }
 }
 
 impl ResolvedSource {
@@ -253,6 +281,7 @@ fn check_restore_source(
         let min_size = quantity::bytes_to_quantity(min_bytes).0;
         return Err(format!("VolumeSnapshot {name} needs a volume of at least {min_size}").into());
     }
+    target.check_filesystem_can_grow(min_bytes)?;
     let has_other_mode =
         content.spec.source_volume_mode.as_ref().is_some_and(|mode| mode != volume_mode);
     let annotation = content.annotations().get(ALLOW_MODE_CHANGE_ANNOTATION);
@@ -310,6 +339,10 @@ fn check_clone_source(
         let min_size = quantity::bytes_to_quantity(min_bytes).0;
         return Err(format!("a clone of PVC {name} needs at least {min_size}").into());
     }
+    // During an expansion, only the status has the size of the filesystem.
+    let capacity = pvc.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));
+    target
+        .check_filesystem_can_grow(capacity.and_then(quantity::quantity_to_bytes).unwrap_or(0))?;
     Ok(csi.volume_handle.clone())
 }
 
@@ -406,6 +439,7 @@ mod tests {
                     size_bytes: size_gib << 30,
                     volume_mode: mode,
                     may_convert_mode: false,
+                    in_tree_plugin: None,
                 },
             )
             .map_err(|error| error.to_string())
@@ -494,6 +528,7 @@ mod tests {
                     size_bytes: size_gib << 30,
                     volume_mode: mode,
                     may_convert_mode: false,
+                    in_tree_plugin: None,
                 },
             )
             .map_err(|error| error.to_string())

@@ -418,7 +418,7 @@ impl PvcReconciler {
             pvc.spec.get_or_insert_default().volume_attributes_class_name = None;
         }
         // The source comes first, so that it is protected whatever fails afterwards.
-        let source = Box::pin(self.resolve_and_protect_source(&pvc)).await?;
+        let source = Box::pin(self.resolve_and_protect_source(&pvc, &class)).await?;
         let request = ProvisioningRequest::new(*pvc, class, config)?;
         let topology = self.choose_topology(&request, attempts).await?.map(Arc::new);
         let attributes = match request.attributes_class_name() {
@@ -435,6 +435,7 @@ impl PvcReconciler {
     async fn resolve_and_protect_source(
         &self,
         pvc: &PersistentVolumeClaim,
+        class: &StorageClass,
     ) -> Result<Option<ResolvedSource>, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
         let Some(spec) = &pvc.spec else { return Ok(None) };
@@ -448,6 +449,7 @@ impl PvcReconciler {
             size_bytes: requested_bytes(spec)?,
             volume_mode: spec.volume_mode.as_deref().unwrap_or("Filesystem"),
             may_convert_mode: !config.prevent_volume_mode_conversion,
+            in_tree_plugin: driver.in_tree_plugin_named(&class.provisioner),
         };
         let read_at = Instant::now();
         let (source, has_finalizer) = ResolvedSource::resolve(client, kind, &name, target).await?;
