@@ -29,6 +29,7 @@ use std::sync::Arc;
 
 use kube::Client;
 
+use self::pv_references::PvReferenceIndex;
 use self::source_protection::SourceProtection;
 use self::storage_classes::StorageClassCache;
 use self::unfinished_volumes::UnfinishedVolumes;
@@ -99,10 +100,19 @@ impl Provisioner {
         let classes = StorageClassCache::watch(context, watches);
         let locations = Arc::<NodeLocationCache>::default();
         let protection = source_protection::start(context, watches, &self.unfinished);
-        pvcs::start(context, watches, &self.unfinished, &classes, &locations, protection);
+        let pvs = Arc::new(PvReferenceIndex::watch(context, watches));
+        pvcs::start(
+            context,
+            watches,
+            &self.unfinished,
+            &classes,
+            &locations,
+            protection,
+            Arc::clone(&pvs),
+        );
         node_assignment::start(context, watches, &classes);
         no_capacity::start(context, watches, &classes);
-        deletion::start(context, watches);
+        deletion::start(context, watches, pvs);
         capacity::start(context, watches, self.capacity_client.clone(), classes, locations);
     }
 }

@@ -15,8 +15,8 @@ const PVCS: &str = "persistentvolumeclaims";
 const PVS: &str = "persistentvolumes";
 
 /// Acts as another provisioner that serves the PVC `data`, and as a user who then retains the
-/// volume, and deletes the PVC and the PV.
-async fn provision_and_retain_elsewhere(cluster: &TestCluster) {
+/// volume. Returns the name of the PV.
+async fn provision_and_retain_elsewhere(cluster: &TestCluster) -> String {
     let metadata = cluster.pvc("data")["metadata"].take();
     let name = format!("pvc-{}", metadata["uid"].as_str().unwrap());
     let spec = json!({
@@ -26,8 +26,12 @@ async fn provision_and_retain_elsewhere(cluster: &TestCluster) {
     });
     cluster.api.put(PVS, json!({"metadata": {"name": name}, "spec": spec}));
     eventually("the PVC is bound", || cluster.is_bound("data")).await;
+    name
+}
+
+fn delete_pvc_and_pv(cluster: &TestCluster, pv_name: &str) {
     cluster.delete_pvc("data");
-    cluster.api.delete(PVS, &name);
+    cluster.api.delete(PVS, pv_name);
 }
 
 /// Provisions another PVC, and returns the number of CreateVolume and DeleteVolume calls that were
@@ -57,7 +61,7 @@ async fn a_late_list_of_pvcs_causes_no_call_for_a_retained_volume() {
             cluster.api.request_count("GET persistentvolumeclaims") > 0
         })
         .await;
-        provision_and_retain_elsewhere(&cluster).await;
+        delete_pvc_and_pv(&cluster, &provision_and_retain_elsewhere(&cluster).await);
         cluster.api.clear_faults();
         calls.push(calls_for_retained_volume(&cluster).await);
     }
@@ -72,10 +76,28 @@ async fn a_late_watch_of_pvcs_causes_no_call_for_a_retained_volume() {
     cluster.api.stall_watches(Some(PVCS));
     cluster.create_pvc("data", &[]);
     let pending_version = cluster.pvc("data")["metadata"]["resourceVersion"].take();
-    provision_and_retain_elsewhere(&cluster).await;
+    delete_pvc_and_pv(&cluster, &provision_and_retain_elsewhere(&cluster).await);
     cluster.let_controllers_react_to(PVS).await;
     cluster.api.send_stalled_changes_until(pending_version.as_str().unwrap().parse().unwrap());
     cluster.let_controllers_react_to(PVCS).await;
+    cluster.api.stall_watches(None);
+    assert_eq!(calls_for_retained_volume(&cluster).await, [0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pvc_that_is_reported_late_while_its_pv_is_bound_causes_no_call_for_a_retained_volume() {
+    let cluster = start_shared_cluster(Provisioner).await;
+    cluster.run_controllers();
+    cluster.let_controllers_react_to(PVCS).await;
+    cluster.api.stall_watches(Some(PVCS));
+    cluster.create_pvc("data", &[]);
+    let pending_version = cluster.pvc("data")["metadata"]["resourceVersion"].take();
+    let pv_name = provision_and_retain_elsewhere(&cluster).await;
+    cluster.let_controllers_react_to(PVS).await;
+    cluster.api.send_stalled_changes_until(pending_version.as_str().unwrap().parse().unwrap());
+    cluster.let_controllers_react_to(PVCS).await;
+    delete_pvc_and_pv(&cluster, &pv_name);
+    cluster.let_controllers_react_to(PVS).await;
     cluster.api.stall_watches(None);
     assert_eq!(calls_for_retained_volume(&cluster).await, [0, 0]);
 }

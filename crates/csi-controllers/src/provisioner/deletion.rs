@@ -77,13 +77,17 @@ const UPDATE_STEP: &str = "update";
 
 /// Starts the reconciler that deletes the volumes of released PVs. A watch of PVs fills its work
 /// queue.
-pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
+pub(super) fn start(
+    context: &ControllerContext,
+    watches: &mut SharedWatches,
+    references: Arc<PvReferenceIndex>,
+) {
     let driver_attaches =
         context.driver.has_capability(ControllerCapability::PublishUnpublishVolume);
     let reconciler = DeletionReconciler {
         context: context.clone(),
         attached_pvs: driver_attaches.then(|| watches.attached_pvs()),
-        references: PvReferenceIndex::watch(context, watches),
+        references,
         node_count: context.driver.local_node().map(|_| watches.node_count()),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
@@ -108,7 +112,7 @@ struct DeletionReconciler {
     context: ControllerContext,
     /// The PVs that have a VolumeAttachment, or None if the driver does not attach volumes.
     attached_pvs: Option<AttachedPvs>,
-    references: PvReferenceIndex,
+    references: Arc<PvReferenceIndex>,
     /// The number of nodes, or None if this process manages the whole cluster.
     node_count: Option<NodeCount>,
 }

@@ -67,6 +67,9 @@ struct PvReferenceState {
     /// Whether the watch of PVs is still receiving its initial list, so that some PVs are not known
     /// yet.
     is_listing: bool,
+    /// Whether the watch has listed all PVs. Unlike `is_listing`, this also covers the time before
+    /// the list begins.
+    is_complete: bool,
 }
 
 /// The data that the provisioner keeps in memory about one PV: which volume the PV refers to, and
@@ -148,7 +151,10 @@ impl PvReferenceIndex {
                 Event::Init => {
                     *state = PvReferenceState { is_listing: true, ..PvReferenceState::default() };
                 }
-                Event::InitDone => state.is_listing = false,
+                Event::InitDone => {
+                    state.is_listing = false;
+                    state.is_complete = true;
+                }
                 Event::Apply(pv) | Event::InitApply(pv) => {
                     let name_hash = hash_text(&pv.name_any());
                     let stream_number = session.stream_number(PV_RESOURCE);
@@ -173,6 +179,12 @@ impl PvReferenceIndex {
     /// not known yet.
     pub(super) fn is_listing(&self) -> bool {
         self.state.lock().is_listing
+    }
+
+    /// Returns whether the watch has listed all PVs, and this driver has none with this name.
+    pub(super) fn lacks_pv(&self, name: &str) -> bool {
+        let state = self.state.lock();
+        state.is_complete && !state.pvs.contains_key(&hash_text(name))
     }
 
     /// Reads the PVs that refer to the volume `volume_id` from the API server. Returns no PV if the

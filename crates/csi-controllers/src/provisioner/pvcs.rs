@@ -32,6 +32,7 @@ use super::create_request::{
     ProvisioningRequest, generated_pv_name, is_pending, requested_bytes, storage_class_name,
 };
 use super::data_source::{PvcDataSource, RequestedVolume, ResolvedSource};
+use super::pv_references::PvReferenceIndex;
 use super::selected_node;
 use super::source_protection::SourceProtection;
 use super::storage_classes::{StorageClassCache, has_immediate_binding};
@@ -39,7 +40,6 @@ use super::unfinished_volumes::{PvcState, UnfinishedVolumes};
 use crate::api::error::ReconcileError;
 use crate::api::object_id::ObjectId;
 use crate::api::objects::Api;
-use crate::api::watch_index::WatchIndex;
 use crate::api::well_known_names::SELECTED_NODE_ANNOTATION;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::object_cache::{CacheLookup, ObjectCache};
@@ -66,6 +66,7 @@ pub(super) fn start(
     classes: &StorageClassCache,
     locations: &Arc<NodeLocationCache>,
     protection: Arc<SourceProtection>,
+    known_pvs: Arc<PvReferenceIndex>,
 ) {
     let mut reconciler = PvcReconciler {
         context: context.clone(),
@@ -74,7 +75,7 @@ pub(super) fn start(
         locations: Arc::clone(locations),
         protection,
         pvc_cache: Arc::default(),
-        unbound_pvs: WatchIndex::default(),
+        known_pvs: Some(known_pvs),
         pvc_watch_lag: PvcWatchLag::default(),
     };
     // A node uses no cache, because with an outdated PVC two nodes could both create its volume.
@@ -107,7 +108,7 @@ pub(super) fn finish_orphans(
         locations: Arc::default(),
         protection,
         pvc_cache: Arc::default(),
-        unbound_pvs: WatchIndex::default(),
+        known_pvs: None,
         pvc_watch_lag: PvcWatchLag::default(),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
@@ -175,8 +176,8 @@ struct PvcReconciler {
     /// before the first attempt to provision it. The cache stays empty if the provisioner manages
     /// only one node's local volumes.
     pvc_cache: Arc<Mutex<ObjectCache<PersistentVolumeClaim>>>,
-    /// The names of the PVs that this process manages and whose phase is not `Bound`.
-    unbound_pvs: WatchIndex<()>,
+    /// The PVs that the watch has reported, or None if this process watches no PVs.
+    known_pvs: Option<Arc<PvReferenceIndex>>,
     pvc_watch_lag: PvcWatchLag,
 }
 
@@ -290,23 +291,13 @@ fn metric_labels(
 }
 
 impl PvcReconciler {
-    /// Adds the watch listeners that keep the cache of PVCs and the set of unbound PVs up to date.
+    /// Adds the watch listeners that keep the cache of PVCs up to date.
     fn keep_caches_updated(&mut self, watches: &mut SharedWatches) {
         self.pvc_watch_lag = watches.pvc_watch_lag();
         let pvc_cache = Arc::clone(&self.pvc_cache);
         let driver = Arc::clone(&self.context.driver);
         watches.pvc_listeners.push(Box::new(move |event| {
             pvc_cache.lock().update(event, |pvc| needs_volume(pvc, &driver));
-        }));
-        let unbound_pvs = self.unbound_pvs.clone();
-        let driver = Arc::clone(&self.context.driver);
-        watches.pv_listeners.push(Box::new(move |event| {
-            unbound_pvs.update(event, |pv| {
-                let phase = pv.status.as_ref().and_then(|status| status.phase.as_deref());
-                let is_own_unbound_pv =
-                    phase != Some("Bound") && driver.owner_of_pv(pv) == ObjectOwner::ThisProcess;
-                is_own_unbound_pv.then_some(())
-            });
         }));
     }
 
@@ -323,8 +314,8 @@ impl PvcReconciler {
         let ControllerContext { client, driver, config, .. } = &self.context;
         if let CacheLookup::NeedsWork(pvc) = cached_pvc
             && pvc.metadata.uid == id.uid
-            && self.unbound_pvs.is_complete()
-            && self.unbound_pvs.get(&generated_pv_name(&pvc, config)).is_none()
+            && let Some(known_pvs) = &self.known_pvs
+            && known_pvs.lacks_pv(&generated_pv_name(&pvc, config))
             && !self.pvc_watch_lag.is_behind()
         {
             return Ok(Some(pvc));
