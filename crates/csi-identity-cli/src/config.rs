@@ -67,7 +67,7 @@ impl ConfigCommand {
 
 /// Validates a configuration file and the CA files that it names, for `csi-identity config check`.
 fn validate_file(path: &Path, out: &mut dyn Write) -> anyhow::Result<()> {
-    let settings = ConfigFile::read(path)?.settings;
+    let settings = FileVersion::read(path).file?.settings;
     for NamedCheck { check, .. } in &settings.checks {
         for ca_file in check.clone().ca_files() {
             if ca_file.exists() {
@@ -268,9 +268,15 @@ impl Settings {
             publish_identity: bool,
         }
         let text = text_file::without_json_comments(text_file::decode(bytes).unwrap_or_default());
-        let ReadinessKeys { gate_on_readiness, publish_identity } =
-            serde_saphyr::from_str(&text).unwrap_or_default();
-        Self { gate_on_readiness, publish_identity, ..Self::default() }
+        // After a syntax error, the lines of the top-level keys can still be read one by one.
+        let top_level_lines = text.lines().filter(|line| !line.starts_with(char::is_whitespace));
+        let mut settings = Self::default();
+        for part in top_level_lines.chain([text.as_str()]) {
+            let keys: ReadinessKeys = file::parse_or_default(part);
+            settings.gate_on_readiness |= keys.gate_on_readiness;
+            settings.publish_identity |= keys.publish_identity;
+        }
+        settings
     }
 
     /// Returns the names of the readiness checks that have the setting `on_failure: error`, which

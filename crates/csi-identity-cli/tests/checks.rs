@@ -225,12 +225,18 @@ fn an_agent_that_has_never_read_a_valid_config_file_is_not_ready_but_is_live_and
 #[test]
 fn a_registrar_follows_publish_identity_in_an_invalid_config_file_so_that_status_shows_the_reason()
 {
-    let node = TestNode::new();
-    let _driver = node.start_driver();
-    let file = write_config(&node, "chekcs: []\npublish_identity: true");
-    let args = format!("agent -e {} {}", node.socket(), node.registration_flags());
-    let agent = start_sidecar("csi-identity", &args, &file);
-    wait_for(|| agent.stderr().contains("no API server: --publish-identity"));
+    for text in [
+        r#"{"chekcs": [], "publish_identity": true}"#,
+        "checks: [\npublish_identity: true",
+        "gate_on_readiness: maybe\npublish_identity: true",
+    ] {
+        let node = TestNode::new();
+        let _driver = node.start_driver();
+        let file = write_config(&node, text);
+        let args = format!("agent -e {} {}", node.socket(), node.registration_flags());
+        let agent = start_sidecar("csi-identity", &args, &file);
+        wait_for(|| agent.stderr().contains("no API server: --publish-identity"));
+    }
 }
 
 #[test]

@@ -35,6 +35,13 @@ fn the_example_config_is_valid_and_shows_every_key() {
 }
 
 #[test]
+fn config_check_rejects_a_file_without_keys_because_no_sidecar_would_become_ready() {
+    for config in ["", "{}", "# checks: []"] {
+        check_config(config).assert_exit(2, &["FILE is empty", "`checks: []`"]);
+    }
+}
+
+#[test]
 fn config_errors_are_reported_with_line_and_column() {
     for (config, line, column) in [
         ("chekcs: []", "2", "1"),

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow};
 use csi_identity::{Check, read_limited};
-use serde::de::IgnoredAny;
-use serde_saphyr::{UserMessageFormatter, render_options};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_saphyr::{NonFiniteFloatPolicy, UserMessageFormatter, options, render_options};
 
 use super::{Settings, text_file};
 
@@ -41,7 +41,7 @@ impl ConfigFile {
         let explain = |error| explain_yaml_error(&error, &name, &text);
 
         // A syntax error is ignored here, because parsing the settings reports the same error.
-        let keys: BTreeMap<String, IgnoredAny> = serde_saphyr::from_str(&text).unwrap_or_default();
+        let keys: BTreeMap<String, IgnoredAny> = parse_or_default(&text);
         let keys: BTreeSet<_> = keys.into_keys().collect();
         let has_any_key = |wanted: &[&str]| wanted.iter().any(|key| keys.contains(*key));
         let may_be_response = !has_any_key(&["plugin_info", "checks"]);
@@ -81,6 +81,13 @@ impl ConfigFile {
 /// Reads the content of a configuration file, and fails if the file exceeds [`MAX_FILE_MIB`].
 pub(super) fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
     read_limited(path, MAX_FILE_MIB).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Parses those parts of `text` that `T` has, or returns the default if `text` is invalid.
+pub(super) fn parse_or_default<T: DeserializeOwned + Default>(text: &str) -> T {
+    // An ignored value may be a commit hash that looks like a huge float, such as 1234e567.
+    let options = options! { non_finite_float_policy: NonFiniteFloatPolicy::AsString };
+    serde_saphyr::from_str_with_options(text, options).unwrap_or_default()
 }
 
 /// Turns a YAML error into a message for the user. If the text has a non-ASCII space, the message
