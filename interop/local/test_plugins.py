@@ -54,7 +54,7 @@ def test_ask_plugin(plugin, program, ours, folder, page):
     socket = folder / "csi.sock"
 
     def ask(question, *exit_codes):
-        command = [ours, question, "--endpoint", socket, "-o", "json"]
+        command = [ours, *question.split(), "--endpoint", socket, "-o", "json"]
         answer = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert answer.returncode in exit_codes, answer
         return answer.stdout
@@ -63,8 +63,8 @@ def test_ask_plugin(plugin, program, ours, folder, page):
     with running(program, *arguments, env=os.environ | {"CSI_ENDPOINT": str(socket)}):
         wait_for("the plugin starts", lambda: accepts(socket))
         assert {"name", "vendor_version"} <= json.loads(ask("info", 0)).keys()
-        ask("explain", 0, 1)
-        rules = json.loads(ask("verify", 0, 1))["rules"]
+        ask("explain --one-socket", 0, 1)
+        rules = json.loads(ask("verify --one-socket", 0, 1))["rules"]
     failed = tuple(rule["id"] for rule in rules if rule["result"] == "failed" and rule["severity"] != "ADVICE")
     assert failed == plugin.broken_rules
     module = pinned(plugin.package, f"plugins/{plugin.name}")
@@ -78,6 +78,7 @@ def test_explain_succeeds_if_only_csc_fails(ours, folder):
     # Its Probe does not set `ready`.
     with running(go("./backend-driver"), "disk.acme.io", "1.0.0", "node-1", socket, folder / "outage"):
         wait_for("the plugin starts", lambda: accepts(socket))
-        output = subprocess.check_output([ours, "explain", "--endpoint", socket, "-o", "json"], timeout=60)
+        command = [ours, "explain", "--one-socket", "--endpoint", socket, "-o", "json"]
+        output = subprocess.check_output(command, timeout=60)
     outcomes = {caller["name"]: caller["outcome"] for caller in json.loads(output)["callers"]}
     assert outcomes["csc"] == "exits"

@@ -84,7 +84,7 @@ def test_controllers_connect_with_two_tls_providers(driver_with_neighbours, fold
 def test_verify_of_the_tutorial(ours, driver, folder):
     with start(driver, folder):
         wait_for("the driver starts", lambda: accepts(folder / "csi.sock"))
-        subprocess.run([ours, "verify", f"--endpoint={folder}/csi.sock"], check=True)
+        subprocess.run([ours, "verify", "--one-socket", f"--endpoint={folder}/csi.sock"], check=True)
 
 
 @pytest.mark.needs("go version", "test $(id -u) = 0", "mkfs.xfs -V")

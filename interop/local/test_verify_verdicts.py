@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import xml.etree.ElementTree as xml
@@ -209,6 +210,27 @@ def test_a_running_driver_is_killed_only_by_a_restart_command(ours, programs, fo
         code, report, failed = verify(ours, None, *flags, *QUICK, f"--restart-command=kill -KILL $(cat {folder}/pid)")
         assert (code, list(failed)) == (1, ["CSI-ID-241"])
         assert rule(report, 244)["result"] == "passed", rule(report, 244)["seen"]
+
+
+def test_a_driver_that_ends_gets_one_finding_that_names_the_call(ours, programs, folder):
+    # The driver runs this command in NodeStageVolume. It kills the parent of its own shell.
+    (folder / "mount").write_text("#!/bin/sh\nkill -KILL $(cut -d ' ' -f 4 /proc/$PPID/stat)\n")
+    (folder / "mount").chmod(0o755)
+    command = f"PATH={folder}:$PATH {faulty(programs, folder, 'none')}; exit"
+    code, report, failed = verify(ours, command, "--only=CSI-ID-222", *QUICK)
+    assert (code, failed) == (1, {"CSI-ID-008": "the driver ended during NodeStageVolume"})
+    assert rule(report, 222)["result"] == "not_tested" and not report["left"]
+
+
+def test_a_finding_about_the_mounts_of_an_outside_helper_names_the_remedy(ours, programs, folder):
+    # As for a helper outside the command, this `mount` has no effect in the run's mount namespace.
+    (folder / "mount").write_text(f'#!/bin/sh\nexec unshare --mount {shutil.which("mount")} "$@"\n')
+    (folder / "mount").chmod(0o755)
+    helped = f"PATH={folder}:$PATH {faulty(programs, folder, 'none')}"
+    leaving = faulty(programs, folder, "leaves-inline-mount")
+    for command, number in (helped, 200), (leaving, 208):
+        _, report, _ = verify(ours, command, f"--only=CSI-ID-{number}", *QUICK)
+        assert "use --endpoint with --restart-command" in rule(report, number)["seen"]
 
 
 def test_a_cancelled_job_has_a_report_with_what_is_left(ours, programs, folder):

@@ -265,7 +265,8 @@ def test_a_plugin_that_is_never_ready_is_killed_after_30_seconds():
     allocation = run_with_check("never")
     socket = DATA / "client/csi/plugins" / allocation / "csi.sock"
     until("the plugin's socket", lambda: accepts(socket), 30)
-    [line] = [line for line in output([OURS, "explain", "-e", socket], check=False).splitlines() if "Nomad" in line]
+    explanation = output([OURS, "explain", "--one-socket", "-e", socket], check=False)
+    [line] = [line for line in explanation.splitlines() if "Nomad" in line]
     assert "ready=false for 30 seconds" in line
 
     until("the plugin is killed", lambda: not accepts(socket), 60)

@@ -9,33 +9,37 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csi_identity::{Endpoint, parse_duration};
-use csi_testkit::explain::Outcome;
+use csi_testkit::explain::{Caller, Outcome, UntestedCaller, explain_all};
 use csi_testkit::verify::Rule;
-use csi_testkit::{ObserveOptions, explain, explain_complete, observe};
+use csi_testkit::{Launch, ObserveOptions, observe_role};
 use serde_json::{Value, json};
 
 use crate::output::{OutputFormat, format_for_terminal, printable, write_json};
+use crate::role::{self, RoleArg};
 use crate::verify::selection::parse_rule;
 
 /// Predict how the kubelet and the sidecars will react to a driver's responses, or explain a rule of the command verify
 ///
-/// The callers are the kubelet, the upstream sidecars, Nomad and csc. The command makes only calls
-/// that change nothing. It exits with 1 if a caller fails, except csc, which no cluster needs.
+/// The callers are the kubelet, the upstream sidecars, Nomad and csc. The exit code is 1 if the
+/// driver ends, or if a caller other than csc fails.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ExplainCommand {
     /// Explain this rule, such as CSI-ID-301, and call no driver
-    #[arg(value_parser = parse_rule, conflicts_with_all = ["one_socket", "timeout"])]
+    #[arg(value_parser = parse_rule, conflicts_with_all = ["role", "one_socket", "timeout"])]
     rule: Option<&'static Rule>,
     /// Call the driver on this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present = "rule")]
     endpoint: Option<Endpoint>,
+    /// Call this role's services [default: only Identity]
+    #[arg(long, value_enum, conflicts_with = "one_socket")]
+    role: Option<RoleArg>,
     /// Wait at most this long for a response
     #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "DURATION")]
     timeout: Duration,
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: OutputFormat,
-    /// Report each service that GetPluginCapabilities declares, but the endpoint does not serve
+    /// Call both roles' services, and report a missing declared service
     #[arg(long)]
     one_socket: bool,
 }
@@ -48,35 +52,53 @@ impl ExplainCommand {
             return Ok(ExitCode::SUCCESS);
         }
         let endpoint = endpoint.context("expected a rule or --endpoint")?;
-        let options = ObserveOptions { timeout, gentle: true, ..ObserveOptions::default() };
-        let driver = observe(&endpoint, &options).await?.plugin;
-        if let Some(reason) = &driver.unusable {
+        let role = role::resolve(self.role, self.one_socket);
+        let controller = self.one_socket.then(|| endpoint.clone());
+        let options = ObserveOptions { controller, timeout, gentle: true, ..Default::default() };
+        let observation = observe_role(&endpoint, role, &options, &Launch::default()).await?;
+        let driver = &observation.plugin;
+        let end = driver.end();
+        if let (Some(reason), None) = (&driver.unusable, end) {
             bail!("{reason}");
         }
-        let callers = if self.one_socket { explain_complete(&driver) } else { explain(&driver) };
+        let callers = explain_all(&observation);
+        let uncalled = role::uncalled_services(role);
         match output {
             OutputFormat::Text => {
                 writeln!(out, "{driver}\n")?;
-                for caller in &callers {
-                    let text = printable(&caller.text);
-                    let line = format!("{:<27} {:<11} {text}", caller.name, caller.outcome);
+                for (name, outcome, text) in callers.iter().map(columns) {
+                    let line = format!("{name:<27} {outcome:<11} {}", printable(text));
                     writeln!(out, "{}", format_for_terminal(&line))?;
+                }
+                if let Some(line) = end.map(|end| format!("failed: {end}")).as_deref().or(uncalled)
+                {
+                    writeln!(out, "\n{}", format_for_terminal(line))?;
                 }
             }
             OutputFormat::Json => {
-                let callers = callers.iter().map(|caller| {
-                    let outcome = caller.outcome.to_string();
-                    json!({ "name": caller.name, "outcome": outcome, "text": caller.text })
+                let callers = callers.iter().map(columns).map(
+                    |(name, outcome, text)| json!({ "name": name, "outcome": outcome, "text": text }),
+                );
+                let report = json!({
+                    "plugin": driver.to_string(), "callers": callers.collect::<Value>(),
+                    "ended": end, "uncalled": uncalled,
                 });
-                let callers = callers.collect::<Value>();
-                write_json(out, &json!({ "plugin": driver.to_string(), "callers": callers }))?;
+                write_json(out, &report)?;
             }
         }
         // No cluster needs csc, so its failure does not affect the exit code.
-        let has_failure = callers.iter().any(|caller| {
+        let has_failure = callers.iter().flatten().any(|caller| {
             caller.name != "csc" && !matches!(caller.outcome, Outcome::Works | Outcome::NotNeeded)
         });
-        Ok(if has_failure { ExitCode::from(1) } else { ExitCode::SUCCESS })
+        Ok(if has_failure || end.is_some() { ExitCode::from(1) } else { ExitCode::SUCCESS })
+    }
+}
+
+/// Returns the name of a caller, the word for its outcome, and the explanation.
+fn columns(caller: &Result<Caller, UntestedCaller>) -> (&str, String, &str) {
+    match caller {
+        Ok(caller) => (caller.name, caller.outcome.to_string(), &caller.text),
+        Err(caller) => (caller.name, "not tested".to_owned(), &caller.reason),
     }
 }
 

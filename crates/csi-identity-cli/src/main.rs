@@ -20,6 +20,7 @@ mod manifest_files;
 mod output;
 mod probe;
 mod query;
+mod role;
 mod serve;
 mod short_help;
 mod sidecars;

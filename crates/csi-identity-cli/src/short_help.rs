@@ -36,6 +36,7 @@ const EVERYDAY_FLAGS: [(&str, &[&str]); 4] = [
         "verify",
         &[
             "endpoint",
+            "role",
             "command",
             "skip",
             "strict",

@@ -27,14 +27,15 @@ use clap::ValueEnum;
 use csi_identity::{Endpoint, parse_duration};
 use csi_testkit::verify::manifests::{self as manifest_rules, Manifests};
 use csi_testkit::verify::volumes::{self as volume_rules, Run};
-use csi_testkit::verify::{Incomplete, Notes, Problem, Profile, Verdict};
-use csi_testkit::{DriverLog, Launch, Observation, ObserveOptions, Report, observe_with};
+use csi_testkit::verify::{Incomplete, Notes, Problem, Profile, Verdict, end_finding};
+use csi_testkit::{DriverLog, Launch, Observation, ObserveOptions, Report, Role, observe_role};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::reports::{ReportFormat, ReportOutput, ReportWriter, VerifyResults};
 use self::selection::RuleSelection;
 use self::volumes::VolumeFlags;
+use crate::role::{self, RoleArg};
 
 /// The bytes that the socket of `--command` may add to the path of the temporary directory. The
 /// number includes a margin for drivers that first bind their socket under a longer name.
@@ -51,7 +52,7 @@ const TEMPORARY_SOCKET_LEN: usize = 50;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  csi-identity verify -e unix:///run/csi/csi.sock
+  csi-identity verify -e unix:///run/csi/csi.sock --role node
   csi-identity verify --command './my-driver --node-id n1' -o text -o junit=report.xml
   csi-identity verify --command './my-driver --node-id n1' --volumes --class storageclass.yaml
   helm template ./chart | csi-identity verify --manifests -")]
@@ -59,13 +60,13 @@ pub(crate) struct VerifyCommand {
     /// Call the driver at this socket, such as unix:///run/csi/csi.sock
     #[arg(short, long, env = "CSI_ENDPOINT")]
     endpoint: Option<Endpoint>,
-    /// Call the Controller service at this socket
-    ///
-    /// All instances of a driver declare the same services, so a missing service can be found only
-    /// if all sockets are known. --command gets this socket in CSI_CONTROLLER_ENDPOINT.
+    /// Call this role's services [default: only Identity; all with --command or --volumes]
+    #[arg(long, value_enum, conflicts_with_all = ["controller_endpoint", "one_socket", "volumes", "list"])]
+    role: Option<RoleArg>,
+    /// Call the Controller service only at this socket, which --command gets in CSI_CONTROLLER_ENDPOINT
     #[arg(long, value_name = "ENDPOINT")]
     controller_endpoint: Option<Endpoint>,
-    /// Expect all services on one socket, and report a declared service that is missing there
+    /// Call both roles' services, and report a missing declared service
     #[arg(long, conflicts_with = "controller_endpoint")]
     one_socket: bool,
     /// Start the driver with this shell command, and also check how it starts and stops
@@ -229,12 +230,20 @@ impl VerifyCommand {
         self.endpoint.is_some() || self.command.is_some()
     }
 
+    /// Returns the role of the driver's main socket, which selects the services to call.
+    fn role(&self) -> Role {
+        let has_whole_driver = self.command.is_some()
+            || self.one_socket
+            || self.controller_endpoint.is_some()
+            || self.volumes.is_enabled();
+        role::resolve(self.role, has_whole_driver)
+    }
+
     /// Reads the user's files, validates the combination of flags, and creates the driver's log
     /// file.
     fn read_inputs(&self) -> anyhow::Result<VerifyInputs> {
-        let manifests = self.manifests.read()?;
-        let mut volumes = self.volumes.options()?;
-        let calls_driver = volumes.is_some()
+        let calls_driver = self.volumes.is_enabled()
+            || self.role.is_some()
             || self.controller_endpoint.is_some()
             || self.start_timeout.is_some()
             || self.one_socket
@@ -243,6 +252,12 @@ impl VerifyCommand {
             self.has_driver() || !calls_driver,
             "the flags about a running driver need --endpoint or --command"
         );
+        ensure!(
+            !self.empty_requests || self.role() != Role::Unknown,
+            "--empty-requests needs --role, --one-socket or --controller-endpoint"
+        );
+        let manifests = self.manifests.read()?;
+        let mut volumes = self.volumes.options()?;
         self.selection.validate(self.has_driver(), volumes.is_some(), manifests.is_some())?;
 
         let mut launch = Launch::default();
@@ -301,7 +316,10 @@ impl VerifyCommand {
         let Some(options) = inputs.volumes.clone() else {
             return Ok(basic.results());
         };
-        if let Some(reason) = observation.and_then(|observation| observation.plugin.unusable) {
+        let obstacle = observation.and_then(|observation| {
+            end_finding(&observation).map(|(_, end)| end).or(observation.plugin.unusable)
+        });
+        if let Some(reason) = obstacle {
             let reason = format!("no volume could be tested: {}", inputs.hide_secrets(&reason));
             return Ok(basic.incomplete(Incomplete::NotChecked(reason)));
         }
@@ -320,8 +338,13 @@ impl VerifyCommand {
         reports: &mut ReportWriter<'_>,
     ) -> anyhow::Result<VerifyResults> {
         let add_basic_results = |mut report: volume_rules::Report| {
+            for finding in &mut report.notes.findings {
+                self.selection.remark_if_excluded(finding.rule, &mut finding.message);
+            }
             report.rules.rows.extend(basic.report.rows.iter().cloned());
             report.rules.rows.sort_by_key(|row| row.rule.id);
+            // If the driver has ended, that finding replaces the earlier result of its rule.
+            report.rules.rows.dedup_by_key(|row| row.rule.id);
             report.notes.add(basic.notes.findings.clone());
             report.notes.gaps.extend(basic.notes.gaps.clone());
             report.rules.strict = self.strict;
@@ -387,7 +410,7 @@ impl VerifyCommand {
             empty_requests: self.empty_requests,
             gentle: false,
         };
-        observe_with(endpoint, &options, &inputs.launch).await.map(Some)
+        observe_role(endpoint, self.role(), &options, &inputs.launch).await.map(Some)
     }
 
     /// Checks the driver's recorded responses and the manifests against the conformance rules that
@@ -398,14 +421,19 @@ impl VerifyCommand {
         inputs: &VerifyInputs,
         basic: &mut BasicResults,
     ) -> anyhow::Result<()> {
+        let end_rule = observation.and_then(end_finding).map(|(rule, _)| rule.id);
         let mut add_rows = |report: Report| {
             if basic.report.rows.is_empty() {
                 basic.report.plugin = report.plugin;
             }
             basic.report.took += report.took;
-            for mut row in report.rows.into_iter().filter(|row| self.selection.includes(row.rule)) {
+            for mut row in report.rows {
+                if !self.selection.includes(row.rule) && end_rule != Some(row.rule.id) {
+                    continue;
+                }
                 if let Err(Problem::Failed(text) | Problem::NotTested(text)) = &mut row.result {
                     *text = inputs.hide_secrets(text);
+                    self.selection.remark_if_excluded(row.rule, text);
                 }
                 basic.report.rows.push(row);
             }
@@ -427,7 +455,23 @@ impl VerifyCommand {
             }
             basic.notes = notes;
         }
+        if let Some(observation) = observation {
+            basic.notes.uncalled = role::uncalled_services(self.role()).map(str::to_owned);
+            basic.notes.incomplete = self.missing_service(observation).map(Incomplete::NotChecked);
+        }
         Ok(())
+    }
+
+    /// Returns the reason why the run is incomplete if the socket lacks the service that `--role`
+    /// has requested.
+    fn missing_service(&self, observation: &Observation) -> Option<String> {
+        let socket = &observation.plugin;
+        let (service, is_served) = match self.role? {
+            RoleArg::Node => ("Node", socket.node.is_served().max(socket.node_info.is_served())),
+            RoleArg::Controller => ("Controller", socket.controller.is_served()),
+        };
+        (is_served == Some(false))
+            .then(|| format!("the socket has no {service} service, which --role expects"))
     }
 }
 

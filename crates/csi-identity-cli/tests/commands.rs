@@ -270,7 +270,7 @@ fn the_json_log_format_writes_one_json_object_per_line() {
 #[test]
 fn explain_command_exits_with_0_for_a_healthy_driver_and_with_1_if_probe_returns_an_error() {
     let node = TestNode::new();
-    let explain = format!("explain -e {}", node.socket());
+    let explain = format!("explain --one-socket -e {}", node.socket());
     run_cli(&explain).assert_exit(2, &[&node.socket()]);
     {
         let _driver = node.start_driver();
@@ -291,10 +291,10 @@ fn verify_command_exits_with_0_for_a_healthy_driver_and_with_1_if_probe_returns_
         let _driver = node.start_driver();
         let junit = node.path("report.xml");
         let formats = format!("--format json --format junit={junit}");
-        let report = run_cli(&format!("{verify} --profile spec {formats}"));
+        let report = run_cli(&format!("{verify} --role node --profile spec {formats}"));
         assert!(report.code == 0 && report.json().is_object(), "{report:#?}");
         assert!(fs::read_to_string(junit).unwrap().contains("<testsuite"));
-        run_cli(&format!("{verify} --profile nomad")).assert_exit(0, &[]);
+        run_cli(&format!("{verify} --role node --profile nomad")).assert_exit(0, &[]);
         // One socket may serve both the Controller service and the Node service.
         for flag in [format!("--controller-endpoint {}", node.socket()), "--one-socket".into()] {
             let both = run_cli(&format!("{verify} {flag}"));

@@ -190,9 +190,9 @@ fn the_kubelet_refuses_a_driver_with_a_reserved_topology_label_unless_the_node_a
     drop(kubelet);
     let _registrar = start_registrar(&node);
     node.start_kubelet(&format!("--node-label {label}")).wait_for_event("registered", 1);
-    let explanation = run_cli(&format!("explain -e {}", node.socket()));
+    let explanation = run_cli(&format!("explain --role node -e {}", node.socket()));
     assert!(explanation.stdout.contains(label), "{explanation:?}");
-    run_cli(&format!("verify -e {}", node.socket())).assert_exit(0, &["CSI-ID-093"]);
+    run_cli(&format!("verify --role node -e {}", node.socket())).assert_exit(0, &["CSI-ID-093"]);
 }
 
 /// Starts our node-driver-registrar for the driver of a node.

@@ -2,7 +2,8 @@
 //! kubelet, a sidecar, Nomad or the command line client `csc`.
 //!
 //! Each prediction checks the responses in the order in which the caller makes its calls, and
-//! applies the caller's timeouts.
+//! applies the caller's timeouts. A caller that needs a response which was not recorded gets no
+//! prediction.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
 use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use tonic::Code;
 
-use crate::observation::{Answers, Failure, NoAnswer, Socket};
+use crate::observation::{Answers, Failure, NoAnswer, Observation, Socket};
 
 /// The predicted reaction of one CSI client, such as a sidecar or the kubelet, to a driver.
 #[derive(Clone, Debug)]
@@ -24,6 +25,17 @@ pub struct Caller {
     pub outcome: Outcome,
     /// The explanation for the user: what the CSI client does, and why.
     pub text: String,
+}
+
+/// A CSI client whose reaction cannot be predicted, because it needs a call that was not made or
+/// that the driver did not survive.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct UntestedCaller {
+    /// The name of the CSI client, such as `external-provisioner`.
+    pub name: &'static str,
+    /// The explanation for the user.
+    pub reason: String,
 }
 
 /// Whether a CSI client, such as a sidecar, works with a driver, and how the client fails
@@ -56,7 +68,8 @@ type PredictReaction = fn(&Socket) -> Reaction;
 /// operation, for example because it exits or is not needed.
 #[derive(Debug)]
 struct EarlyOutcome {
-    outcome: Outcome,
+    /// The outcome, or `None` if the recorded responses do not show it.
+    outcome: Option<Outcome>,
     /// The explanation for the user: what the CSI client does, and why.
     text: String,
     /// Whether the reason for the outcome is that the driver's socket has no Controller service.
@@ -65,7 +78,11 @@ struct EarlyOutcome {
 
 impl EarlyOutcome {
     fn new(outcome: Outcome, text: impl Into<String>) -> Self {
-        Self { outcome, text: text.into(), lacks_controller_service: false }
+        Self { outcome: Some(outcome), text: text.into(), lacks_controller_service: false }
+    }
+
+    fn untested(reason: impl Into<String>) -> Self {
+        Self { outcome: None, text: reason.into(), lacks_controller_service: false }
     }
 }
 
@@ -76,21 +93,32 @@ const NO_CONTROLLER: &str = "the socket has no Controller service";
 /// this one socket. [`explain()`] instead assumes that a declared service that is missing here is
 /// on another socket.
 pub fn explain_complete(plugin: &Socket) -> Vec<Caller> {
-    let is_controller_missing = plugin.capabilities.declares(Service::ControllerService)
-        == Ok(true)
-        && plugin.controller.is_served() == Some(false);
-    predict_callers(plugin, is_controller_missing)
+    predict_callers(plugin, true).into_iter().flatten().collect()
 }
 
 /// Predicts how the kubelet, each sidecar and other CSI clients react to the responses of a driver.
+/// The list lacks the [untested](UntestedCaller) clients, which [`explain_all`] includes.
 pub fn explain(plugin: &Socket) -> Vec<Caller> {
-    predict_callers(plugin, false)
+    predict_callers(plugin, false).into_iter().flatten().collect()
+}
+
+/// Returns the prediction for each CSI client of the driver's main socket, or the reason why the
+/// client has no prediction.
+pub fn explain_all(observation: &Observation) -> Vec<Result<Caller, UntestedCaller>> {
+    let must_have_controller =
+        observation.controller.is_none() && observation.is_controller_socket_known();
+    predict_callers(&observation.plugin, must_have_controller)
 }
 
 /// Predicts how the kubelet, each sidecar and other CSI clients react to a driver. If
-/// `is_controller_missing` is true, the driver declares a Controller service but serves it on no
-/// socket, so the clients that need the service exit.
-fn predict_callers(plugin: &Socket, is_controller_missing: bool) -> Vec<Caller> {
+/// `must_have_controller` is true, a declared Controller service cannot be on another socket, so
+/// the clients that need the service exit if it is missing.
+fn predict_callers(
+    plugin: &Socket,
+    must_have_controller: bool,
+) -> Vec<Result<Caller, UntestedCaller>> {
+    let is_controller_missing = must_have_controller
+        && plugin.capabilities.declares(Service::ControllerService) == Ok(true);
     let callers: [(_, PredictReaction); 10] = [
         ("node-driver-registrar", node_driver_registrar),
         ("kubelet", kubelet),
@@ -104,21 +132,27 @@ fn predict_callers(plugin: &Socket, is_controller_missing: bool) -> Vec<Caller> 
         ("csc", csc),
     ];
     let caller = |(name, predict): (_, PredictReaction)| {
+        if let Some(end) = plugin.end() {
+            return Err(UntestedCaller { name, reason: end.to_owned() });
+        }
         let (outcome, text) = match predict(plugin) {
             Ok(text) => (Outcome::Works, text.to_owned()),
             Err(early) if early.lacks_controller_service && is_controller_missing => {
                 (Outcome::Exits, format!("CONTROLLER_SERVICE is declared, but {NO_CONTROLLER}"))
             }
-            Err(EarlyOutcome { outcome, text, .. }) => (outcome, text),
+            Err(EarlyOutcome { outcome: Some(outcome), text, .. }) => (outcome, text),
+            Err(EarlyOutcome { outcome: None, text, .. }) => {
+                return Err(UntestedCaller { name, reason: text });
+            }
         };
-        Caller { name, outcome, text }
+        Ok(Caller { name, outcome, text })
     };
     callers.map(caller).into()
 }
 
 /// Predicts whether node-driver-registrar can register the driver with the kubelet.
 fn node_driver_registrar(plugin: &Socket) -> Reaction {
-    only_needed_if(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
+    only_needed_with_node(plugin)?;
     expect_name_within(plugin, 1)?;
     check_registration(plugin)
         .map_err(|reason| exits(format!("the kubelet refuses the driver: {reason}")))?;
@@ -127,7 +161,7 @@ fn node_driver_registrar(plugin: &Socket) -> Reaction {
 
 /// Predicts whether the kubelet accepts the driver's registration.
 fn kubelet(plugin: &Socket) -> Reaction {
-    only_needed_if(plugin.node_info.is_served() != Some(false), "the driver has no Node service")?;
+    only_needed_with_node(plugin)?;
     check_registration(plugin)
         .map_err(|reason| fails(format!("does not register the driver: {reason}")))?;
     let labels = plugin.node_info.first().map(reserved_labels).unwrap_or_default().join(" ");
@@ -222,7 +256,8 @@ fn attacher(plugin: &Socket) -> Reaction {
 fn resizer(plugin: &Socket) -> Reaction {
     let node_expands = plugin.node.declares(NodeRpc::ExpandVolume) == Ok(true);
     let wanted = [ControllerRpc::ExpandVolume, ControllerRpc::ModifyVolume];
-    only_needed_with_controller(plugin, if node_expands { &[] } else { &wanted })?;
+    let may_leave_it_to_node = node_expands || !plugin.node.was_called();
+    only_needed_with_controller(plugin, if may_leave_it_to_node { &[] } else { &wanted })?;
     wait_until_ready(plugin)?;
     expect_name_within(plugin, 10)?;
     response_within(10, &plugin.capabilities)?;
@@ -234,8 +269,10 @@ fn resizer(plugin: &Socket) -> Reaction {
         Ok("expands volumes")
     } else if node_expands {
         Ok("leaves the expansion of volumes to the node")
-    } else {
+    } else if plugin.controller.declares(ControllerRpc::ModifyVolume)? {
         Ok("modifies volumes")
+    } else {
+        Err(EarlyOutcome::untested("depends on the Node service, which only --one-socket adds"))
     }
 }
 
@@ -252,6 +289,7 @@ fn snapshotter(plugin: &Socket) -> Reaction {
 fn snapshot_metadata(plugin: &Socket) -> Reaction {
     let declared = plugin.capabilities.declares(Service::SnapshotMetadataService) != Ok(false);
     only_needed_if(declared, "SNAPSHOT_METADATA_SERVICE is not declared")?;
+    untested_without(plugin, &plugin.controller)?;
     expect_name_within(plugin, 60)?;
     wait_until_ready(plugin)?;
     response_within(60, &plugin.capabilities)?;
@@ -260,11 +298,13 @@ fn snapshot_metadata(plugin: &Socket) -> Reaction {
 
 /// Predicts whether Nomad accepts the driver as healthy.
 fn nomad(plugin: &Socket) -> Reaction {
-    let has_controller = plugin.controller.is_served() != Some(false);
-    let has_node = plugin.node_info.is_served() != Some(false);
+    let has_controller =
+        plugin.controller.was_called() && plugin.controller.is_served() != Some(false);
+    let has_node = plugin.node_info.was_called() && plugin.node_info.is_served() != Some(false);
+    let has_only_identity_calls = !plugin.controller.was_called() && !plugin.node_info.was_called();
     only_needed_if(
-        has_controller || has_node,
-        "the socket has neither a Controller nor a Node service",
+        has_controller || has_node || has_only_identity_calls,
+        "found neither a Controller nor a Node service on the socket",
     )?;
     let probe = response_within(5, &plugin.probe).map_err(|error| restarts(error.text))?;
     if probe.ready == Some(false) {
@@ -274,6 +314,9 @@ fn nomad(plugin: &Socket) -> Reaction {
     let unhealthy =
         |error: EarlyOutcome| fails(format!("reports the driver as unhealthy: {}", error.text));
     response_within(30, &plugin.capabilities).map_err(unhealthy)?;
+    if has_only_identity_calls {
+        return Err(EarlyOutcome::untested("needs --role or --one-socket, to call more services"));
+    }
     if has_controller {
         response_within(30, &plugin.controller).map_err(unhealthy)?;
     }
@@ -305,12 +348,31 @@ fn only_needed_if(is_needed: bool, otherwise: &str) -> Result<(), EarlyOutcome> 
     Err(EarlyOutcome::new(Outcome::NotNeeded, otherwise))
 }
 
+/// Makes no prediction if the socket's role has excluded the RPC of `record`. A driver that hangs
+/// gets no such call either, but each client then fails at its Identity calls.
+fn untested_without<T>(plugin: &Socket, record: &Answers<T>) -> Result<(), EarlyOutcome> {
+    match record.first() {
+        Err(reason) if !record.was_called() && !plugin.hangs() => {
+            Err(EarlyOutcome::untested(reason.why_not_tested()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns `Ok` if the driver has a Node service. Otherwise, this predicts that the client is not
+/// needed.
+fn only_needed_with_node(plugin: &Socket) -> Result<(), EarlyOutcome> {
+    untested_without(plugin, &plugin.node_info)?;
+    only_needed_if(plugin.node_info.is_served() != Some(false), "the driver has no Node service")
+}
+
 /// Returns `Ok` if the driver has a Controller service with one of these capabilities. Otherwise,
 /// this predicts that the sidecar is not needed. An empty list accepts any Controller service.
 fn only_needed_with_controller(
     plugin: &Socket,
     capabilities: &[ControllerRpc],
 ) -> Result<(), EarlyOutcome> {
+    untested_without(plugin, &plugin.controller)?;
     if plugin.controller.is_served() == Some(false) {
         let not_needed = EarlyOutcome::new(Outcome::NotNeeded, NO_CONTROLLER);
         return Err(EarlyOutcome { lacks_controller_service: true, ..not_needed });
@@ -381,7 +443,6 @@ impl fmt::Display for Outcome {
 mod tests {
     use super::Outcome::{Exits, Fails, NotNeeded, Restarts, Waits, Works};
     use super::*;
-    use crate::observation::Observation;
     use crate::verify::tests::{
         SECOND, correct_driver, edit_responses, fail_calls, set_duration, set_node_id_length,
         undeclare_service,

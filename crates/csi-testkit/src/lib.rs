@@ -71,6 +71,8 @@
 //!
 //! - [`observe`] and [`Report::new`] are the two steps of `verify`. Call them yourself only if you
 //!   need other options or another [`Profile`](verify::Profile).
+//! - [`observe_role`] replaces `observe` for a driver that is in use. It calls only the services
+//!   that Kubernetes calls on the socket.
 //! - [`explain()`] predicts how each sidecar reacts to the driver.
 //! - [`kubelet`] is the simulated kubelet of [`Node`]. The `csi-identity` CLI offers this kubelet
 //!   and `explain` to drivers in any language.
@@ -96,6 +98,6 @@ pub use explain::{explain, explain_complete};
 pub use fake_plugin::{FakePlugin, Fault};
 pub use launch::{DriverLog, Launch};
 pub use node::Node;
-pub use observation::{Observation, ObserveOptions, observe, observe_with};
+pub use observation::{Observation, ObserveOptions, Role, observe, observe_role, observe_with};
 pub use verify::volumes::verify_volumes;
 pub use verify::{Report, verify};

@@ -4,6 +4,7 @@
 
 mod client;
 mod process;
+mod role;
 mod socket;
 
 use std::fmt;
@@ -22,9 +23,12 @@ use csi_proto::csi::v1::{
 };
 use tonic::Code;
 
+use self::role::CallScope;
 use crate::Launch;
+use crate::launcher::has_no_server;
 
-pub(crate) use client::call_once;
+pub(crate) use client::{FailedCall, call_once, describe_end};
+pub use role::Role;
 pub(crate) use socket::MARKER_SECRET;
 
 /// The recorded responses of a driver. [`Report::new`](crate::Report::new) checks them against the
@@ -82,7 +86,8 @@ impl Default for ObserveOptions {
 pub struct Socket {
     /// The path of the socket.
     pub path: String,
-    /// The reason why no call could be made on this socket, or `None` if calls were made.
+    /// The reason why no call could be made on this socket, or no further call after the driver's
+    /// [end](Self::end).
     pub unusable: Option<String>,
     /// The permission bits of the socket file.
     pub mode: Option<u32>,
@@ -187,6 +192,22 @@ pub struct NoAnswer<'a> {
     pub failure: &'a Failure,
 }
 
+impl NoAnswer<'_> {
+    /// Returns why something that depends on this call is not tested. If the socket's role has
+    /// excluded the call, the text names the flags that include it.
+    pub(crate) fn why_not_tested(&self) -> String {
+        match (self.failure, self.rpc.split('/').next()) {
+            (Failure::NotCalled, Some("Node")) => {
+                "needs --role node or --one-socket, to call the Node service".to_owned()
+            }
+            (Failure::NotCalled, Some("Controller" | "GroupController" | "SnapshotMetadata")) => {
+                "needs --role controller or --one-socket, to call the controller".to_owned()
+            }
+            _ => self.to_string(),
+        }
+    }
+}
+
 impl fmt::Display for NoAnswer<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.rpc.rsplit('/').next().unwrap_or_default();
@@ -230,7 +251,8 @@ pub struct Restart {
 /// Makes the calls that the kubelet and the sidecars make to a driver, and records the responses.
 ///
 /// To test a driver with the default options, use [`verify`](crate::verify()), which calls this
-/// function.
+/// function. It calls every CSI service, which can crash a driver that serves only some of them.
+/// For a driver that is in use, call [`observe_role`].
 ///
 /// # Errors
 ///
@@ -250,18 +272,47 @@ pub async fn observe_with(
     options: &ObserveOptions,
     launch: &Launch,
 ) -> io::Result<Observation> {
+    let scope = CallScope { role: Role::Both, has_undeclared: true };
+    observe_scope(plugin, scope, options, launch).await
+}
+
+/// Observes a driver like [`observe_with`], but calls only the services that Kubernetes calls on a
+/// socket with this role. The rules that need another service are not tested.
+///
+/// GroupController and SnapshotMetadata are called only if the driver declares them, or if
+/// [`ObserveOptions::command`] starts the driver.
+///
+/// # Errors
+///
+/// Fails in the same cases as [`observe`].
+pub async fn observe_role(
+    plugin: &Endpoint,
+    role: Role,
+    options: &ObserveOptions,
+    launch: &Launch,
+) -> io::Result<Observation> {
+    // The command does not start a controller that already listens.
+    let has_undeclared = options.command.is_some() && options.controller.iter().all(has_no_server);
+    observe_scope(plugin, CallScope { role, has_undeclared }, options, launch).await
+}
+
+async fn observe_scope(
+    plugin: &Endpoint,
+    scope: CallScope,
+    options: &ObserveOptions,
+    launch: &Launch,
+) -> io::Result<Observation> {
     let started = Instant::now();
     let controller = options.controller.as_ref().filter(|controller| *controller != plugin);
     let (sockets, process) = match &options.command {
         Some(command) => {
             let starter = process::DriverStarter::new(command, plugin, controller, launch)?;
-            let (sockets, process) = starter.observe(options).await?;
+            let (sockets, process) = starter.observe(scope, options).await?;
             (sockets, Some(process))
         }
         None => {
-            let sockets =
-                socket::observe_sockets(plugin, controller, options, socket::READY_TIMEOUT).await?;
-            (sockets, None)
+            let timeout = socket::READY_TIMEOUT;
+            (socket::observe_sockets(plugin, controller, scope, options, timeout).await?, None)
         }
     };
     Ok(Observation {
@@ -281,6 +332,24 @@ impl Observation {
         let controller = self.controller.iter().map(|socket| ("controller socket: ", socket));
         std::iter::once((name, &self.plugin)).chain(controller)
     }
+
+    /// Returns the socket on which the Controller service is expected.
+    pub fn controller_socket(&self) -> &Socket {
+        self.controller.as_ref().unwrap_or(&self.plugin)
+    }
+
+    /// Whether the controller's socket is known, so that a service of the controller that is not on
+    /// [that socket](Self::controller_socket) counts as missing.
+    pub fn is_controller_socket_known(&self) -> bool {
+        self.complete || (self.plugin.controller.was_called() && !self.plugin.node.was_called())
+    }
+
+    /// Returns the socket on which the driver has [ended](Socket::end), with a prefix for messages.
+    pub(crate) fn ended_socket(&self) -> Option<(&'static str, &Socket)> {
+        let restart = self.process.iter().flatten().flat_map(|process| &process.restart);
+        let restarted = restart.map(|restart| ("after a restart: ", &restart.socket));
+        self.sockets().chain(restarted).find(|(_, socket)| socket.end().is_some())
+    }
 }
 
 /// Shows the driver's name and version, and the path of the socket.
@@ -294,6 +363,19 @@ impl fmt::Display for Socket {
 }
 
 impl Socket {
+    /// Returns a text that names the call at which the driver has ended, or `None` if the driver
+    /// has survived all calls.
+    pub fn end(&self) -> Option<&str> {
+        if self.info.was_called() { self.unusable.as_deref() } else { None }
+    }
+
+    /// Whether all three Identity RPCs have timed out, after which no other service is called.
+    pub(crate) fn hangs(&self) -> bool {
+        let first_calls = [self.info.first().err(), self.capabilities.first().err()];
+        let mut failures = first_calls.into_iter().chain([self.probe.first().err()]);
+        failures.all(|error| matches!(error, Some(NoAnswer { failure: Failure::TimedOut(_), .. })))
+    }
+
     /// Returns the failed calls of the Identity service.
     pub fn identity_failures(&self) -> impl Iterator<Item = NoAnswer<'_>> {
         self.info.failures().chain(self.capabilities.failures()).chain(self.probe.failures())
@@ -320,6 +402,10 @@ impl<T> Answers<T> {
     /// Returns the name of the RPC without its service, such as `Probe`.
     pub fn name(&self) -> &'static str {
         self.rpc.rsplit('/').next().unwrap_or_default()
+    }
+
+    pub(crate) fn was_called(&self) -> bool {
+        !self.calls.is_empty()
     }
 
     /// Returns the response of the first call.

@@ -30,7 +30,7 @@ pub use escape::printable;
 pub use finding::Finding;
 pub use listing::Listing;
 pub use report::{Annotated, Detail, Incomplete, Notes, Verdict};
-pub use rules::{Problem, RULES, Rule, Severity};
+pub use rules::{Problem, RULES, Rule, Severity, end_finding};
 
 /// Calls the driver at an endpoint, and checks its responses against the rules for Kubernetes.
 /// Waits up to 10 seconds for the driver to start.
@@ -145,7 +145,9 @@ impl Report {
     /// [`verify()`] calls this function. Call it yourself only after [`observe`], if you need other
     /// options or another profile.
     pub fn new(observation: &Observation, profile: Profile) -> Self {
-        let rules = RULES.iter().flat_map(|(_, rules)| *rules).filter(|rule| rule.applies(profile));
+        let end_rule = end_finding(observation).map(|(rule, _)| rule.id);
+        let rules = RULES.iter().flat_map(|(_, rules)| *rules);
+        let rules = rules.filter(|rule| rule.applies(profile) || end_rule == Some(rule.id));
         let rows = rules.map(|rule| Row { rule, result: rule.check(observation) }).collect();
         Self { plugin: observation.plugin.to_string(), rows, strict: false, took: observation.took }
     }

@@ -34,6 +34,14 @@ impl RuleSelection {
         (self.only.is_empty() || is_listed_in(&self.only)) && !is_listed_in(&self.skip)
     }
 
+    /// Adds a remark to the message of a finding if `--only` or `--skip` excludes its basic rule.
+    /// Such a finding reports the driver's end, which fails every run.
+    pub(super) fn remark_if_excluded(&self, rule: &Rule, message: &mut String) {
+        if basic_rules().any(|basic| basic.id == rule.id) && !self.includes(rule) {
+            message.push_str(" (--only and --skip cannot hide this finding)");
+        }
+    }
+
     /// Returns the rules that `csi-identity verify --list` shows: the rules that `--only` and
     /// `--skip` select by ID, and the rules that have a test case that `--only` names.
     pub(super) fn listing(&self) -> Listing {

@@ -76,6 +76,11 @@ pub(super) struct VolumeFlags {
 }
 
 impl VolumeFlags {
+    /// Returns whether the command line has `--volumes`.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.volumes
+    }
+
     /// Builds the options for the driver tests that create volumes, and reads the user's files with
     /// StorageClasses and secrets. Returns `None` if `--volumes` was not given.
     pub(super) fn options(&self) -> anyhow::Result<Option<Options>> {

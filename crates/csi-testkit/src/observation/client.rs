@@ -1,6 +1,8 @@
 //! A low-level gRPC client that reports protocol violations, and can abandon a call before its end.
+//! It also notices when the driver ends.
 
-use std::time::Duration;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, SystemTime};
 
 use bytes::{Buf, Bytes, BytesMut};
 use csi_identity::Endpoint;
@@ -25,6 +27,36 @@ pub(super) struct CallTarget<'a> {
     pub(super) timeout: Duration,
 }
 
+/// The inode and the creation time of a socket file. A restarted driver has another file.
+type SocketFile = (u64, SystemTime);
+
+impl CallTarget<'_> {
+    fn socket_file(self) -> Option<SocketFile> {
+        let metadata = self.endpoint.path().metadata().ok()?;
+        Some((metadata.ino(), metadata.modified().ok()?))
+    }
+
+    /// Whether the server that has created `file` no longer accepts connections. A server that only
+    /// hangs is still there.
+    async fn has_lost_server(self, file: Option<SocketFile>) -> bool {
+        // A process that is exiting may still accept a connection, but does not respond to a ping.
+        let ping = async { GrpcConnection::open(self).await?.ping().await };
+        // The file is compared again, because a new process may have responded to the ping.
+        self.socket_file() != file
+            || matches!(ping.await, Err(Failure::Lost(_)))
+            || self.socket_file() != file
+    }
+}
+
+/// The failure of [`call_once`].
+pub(crate) struct FailedCall {
+    pub(crate) failure: Failure,
+    /// Whether the driver has accepted the connection for the call.
+    pub(crate) was_connected: bool,
+    /// Whether the call has failed because the driver has ended.
+    pub(crate) has_driver_ended: bool,
+}
+
 /// Calls an RPC on a new connection, as the kubelet does. Blocks the thread until the driver
 /// responds or the timeout expires.
 pub(crate) fn call_once<T: Message + Default>(
@@ -32,27 +64,62 @@ pub(crate) fn call_once<T: Message + Default>(
     timeout: Duration,
     rpc: &str,
     request: &impl Message,
-) -> Result<T, Failure> {
+) -> Result<T, FailedCall> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::Lost(format!("cannot connect: {error}")))?;
+    let runtime = runtime.map_err(|error| FailedCall {
+        failure: Failure::Lost(format!("cannot connect: {error}")),
+        was_connected: false,
+        has_driver_ended: false,
+    })?;
     runtime.block_on(async {
-        let connection = GrpcConnection::open(CallTarget { endpoint, timeout }).await?;
-        GrpcConnection { sends_deadline: true, ..connection }.call(rpc, request).await
+        let target = CallTarget { endpoint, timeout };
+        let file = target.socket_file();
+        let (failure, was_connected) = match GrpcConnection::open(target).await {
+            Ok(mut connection) => {
+                connection.sends_deadline = true;
+                match connection.call(rpc, request).await {
+                    Ok(response) => return Ok(response),
+                    Err(failure) => (failure, true),
+                }
+            }
+            Err(failure) => (failure, false),
+        };
+        let has_driver_ended =
+            matches!(failure, Failure::Lost(_)) && target.has_lost_server(file).await;
+        Err(FailedCall { failure, was_connected, has_driver_ended })
     })
 }
 
+/// Returns the text for a driver that has ended at this step, such as `during Probe`.
+pub(crate) fn describe_end(step: &str) -> String {
+    format!("the driver ended {step}")
+}
+
 /// A client that records the result of each call. It reconnects if the driver has closed the
-/// connection.
+/// connection. After the driver's end it makes no more calls, which could end the next process too.
 pub(super) struct RecordingClient<'a> {
     pub(super) target: CallTarget<'a>,
     connection: GrpcConnection,
+    /// The socket file at the time of the first connection.
+    file: Option<SocketFile>,
     /// How often the client had to reconnect.
     pub(super) lost_connections: usize,
+    /// The current or latest step of the test, such as `during Probe`.
+    pub(super) step: String,
+    /// The description of the driver's end, once the client has noticed the end.
+    end: Option<String>,
 }
 
 impl<'a> RecordingClient<'a> {
     pub(super) async fn connect(target: CallTarget<'a>) -> Result<Self, Failure> {
-        Ok(Self { target, connection: GrpcConnection::open(target).await?, lost_connections: 0 })
+        Ok(Self {
+            target,
+            file: target.socket_file(),
+            connection: GrpcConnection::open(target).await?,
+            lost_connections: 0,
+            step: "before the first call".to_owned(),
+            end: None,
+        })
     }
 
     /// Calls the RPC of `record` with an empty request, and appends the result to `record`.
@@ -63,25 +130,64 @@ impl<'a> RecordingClient<'a> {
         self.record_call(record, &()).await;
     }
 
-    /// Calls the RPC of `record` with this request, and appends the result to `record`.
+    /// Calls the RPC of `record` with this request, and appends the result to `record`. Does
+    /// nothing if the driver has already ended.
     pub(super) async fn record_call<T: Message + Default>(
         &mut self,
         record: &mut Answers<T>,
         request: &impl Message,
     ) {
-        let started = Instant::now();
-        let result = async { self.connection().await?.call(record.rpc, request).await }.await;
-        record.calls.push(Call { result, took: started.elapsed() });
+        if self.is_known_to_have_ended().await {
+            return;
+        }
+        self.step = format!("during {}", record.name());
+        record.calls.push(self.call(record.rpc, request).await);
+        self.step = format!("after {}", record.name());
     }
 
-    /// Returns the open connection. If the driver has closed the connection, this counts the loss
-    /// and reconnects.
+    /// Makes one call as a part of the current [`step`](Self::step).
+    pub(super) async fn call<T: Message + Default>(
+        &mut self,
+        rpc: &str,
+        request: &impl Message,
+    ) -> Call<T> {
+        let started = Instant::now();
+        let result = async { self.connection().await?.call(rpc, request).await }.await;
+        let took = started.elapsed();
+        if matches!(result, Err(Failure::Lost(_))) {
+            self.find_end().await;
+        }
+        Call { result, took }
+    }
+
+    /// Returns the open connection. If a running driver has closed the connection, this counts the
+    /// loss and reconnects.
     pub(super) async fn connection(&mut self) -> Result<&mut GrpcConnection, Failure> {
+        if self.is_known_to_have_ended().await {
+            return Err(Failure::Lost(self.end.clone().unwrap_or_default()));
+        }
         if self.connection.is_closed() {
             self.lost_connections += 1;
             self.connection = GrpcConnection::open(self.target).await?;
         }
         Ok(&mut self.connection)
+    }
+
+    /// Checks whether the driver has ended, and returns the description of its end.
+    pub(super) async fn find_end(&mut self) -> Option<&str> {
+        // A driver that only refuses further clients still responds on the old connection.
+        if self.end.is_none()
+            && self.target.has_lost_server(self.file).await
+            && matches!(self.connection.ping().await, Err(Failure::Lost(_)))
+        {
+            self.end = Some(describe_end(&self.step));
+        }
+        self.end.as_deref()
+    }
+
+    /// Whether the driver has ended. This contacts the driver only if the connection is closed.
+    async fn is_known_to_have_ended(&mut self) -> bool {
+        self.end.is_some() || (self.connection.is_closed() && self.find_end().await.is_some())
     }
 }
 
@@ -114,6 +220,13 @@ impl GrpcConnection {
     fn is_closed(&mut self) -> bool {
         while self.io_task.try_join_next().is_some() {}
         self.io_task.is_empty()
+    }
+
+    /// Waits until the driver responds to an HTTP/2 ping.
+    async fn ping(&mut self) -> Result<(), Failure> {
+        let pong = timeout(self.timeout, self.ping.ping(Ping::opaque())).await;
+        pong.map_err(|_| Failure::TimedOut(self.timeout))??;
+        Ok(())
     }
 
     /// Starts calls without reading their responses, and waits until the driver has received them.

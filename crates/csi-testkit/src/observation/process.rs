@@ -23,6 +23,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
+use super::role::CallScope;
 use super::socket::ObservedSockets;
 use super::{ObserveOptions, Process, Restart, Socket, socket};
 use crate::Launch;
@@ -65,6 +66,7 @@ impl<'a> DriverStarter<'a> {
     /// responses, and either how the process behaved or why the driver did not start.
     pub(super) async fn observe(
         &self,
+        scope: CallScope,
         options: &ObserveOptions,
     ) -> io::Result<(ObservedSockets, Result<Process, String>)> {
         let endpoint = self.endpoint;
@@ -89,7 +91,8 @@ impl<'a> DriverStarter<'a> {
         };
         let ready_timeout = self.timeout.saturating_sub(started_after).max(socket::READY_TIMEOUT);
         let sockets =
-            socket::observe_sockets(endpoint, self.controller, options, ready_timeout).await?;
+            socket::observe_sockets(endpoint, self.controller, scope, options, ready_timeout)
+                .await?;
         let mut extra_files = new_files();
         extra_files.retain(|name| !endpoint.path().ends_with(name));
         let crashed = !has_server(endpoint).await;
@@ -100,7 +103,11 @@ impl<'a> DriverStarter<'a> {
         }
         let left_files = new_files();
         instance.kill().await;
-        let restart = self.observe_restart(options).await?;
+        let end = [&sockets.plugin].into_iter().chain(&sockets.controller).find_map(Socket::end);
+        let restart = match end {
+            Some(end) => Err(end.to_owned()),
+            None => self.observe_restart(scope, options).await?,
+        };
         self.launcher.remove_sockets(|_| true);
         let process = Process { started_after, extra_files, exit_status, left_files, restart };
         Ok((sockets, Ok(process)))
@@ -110,6 +117,7 @@ impl<'a> DriverStarter<'a> {
     /// error is the reason why the restart after the clean stop failed.
     async fn observe_restart(
         &self,
+        scope: CallScope,
         options: &ObserveOptions,
     ) -> io::Result<Result<Restart, String>> {
         let instance = match self.start().await? {
@@ -117,7 +125,8 @@ impl<'a> DriverStarter<'a> {
             Err(reason) => return Ok(Err(reason)),
         };
         let gentle = ObserveOptions { gentle: true, ..options.clone() };
-        let socket = socket::observe(self.endpoint, &gentle, Duration::ZERO).await?;
+        let scope = if self.controller.is_some() { scope.without_controller() } else { scope };
+        let socket = socket::observe(self.endpoint, scope, &gentle, Duration::ZERO).await?;
         let kept_socket = self.keeps_socket().await?;
         // The killed driver leaves its socket file behind, as after a crash.
         instance.kill().await;

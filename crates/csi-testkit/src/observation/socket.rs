@@ -2,7 +2,7 @@
 //!
 //! The calls become more disruptive step by step: each RPC once, then repeated calls, then
 //! cancelled calls and lost connections. If a step breaks the driver, the remaining steps are
-//! skipped, so that one bug causes only one finding.
+//! skipped, so that one bug causes only one finding. If the driver ends, the step is recorded.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -13,6 +13,7 @@ use csi_identity::Endpoint;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as ControllerRpc;
 use csi_proto::csi::v1::identity_client::IdentityClient;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as NodeRpc;
+use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use csi_proto::csi::v1::{GetPluginInfoRequest, ProbeResponse, ValidateVolumeCapabilitiesRequest};
 use futures_util::future::join_all;
 use grpc_socket::{Authority, Channel, ConnectError, ConnectOptions};
@@ -20,7 +21,8 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::client::{CallTarget, GrpcConnection, RecordingClient};
-use super::{Answers, Call, Failure, NoAnswer, ObserveOptions, Socket};
+use super::role::{CallScope, Role};
+use super::{Answers, Call, Failure, ObserveOptions, Socket};
 
 /// The maximum number of times that a call is repeated, to find responses that change.
 const REPEATS: u32 = 100;
@@ -93,19 +95,29 @@ pub(super) struct ObservedSockets {
 /// Calls the driver and records its responses: first on the main socket, and then on the separate
 /// socket of the Controller service, if there is one. `ready_timeout` limits the total wait for the
 /// driver to become ready, but the second socket gets at least [`READY_TIMEOUT`].
+///
+/// With two sockets, neither gets the calls of the other's services.
 pub(super) async fn observe_sockets(
     plugin: &Endpoint,
     controller: Option<&Endpoint>,
+    scope: CallScope,
     options: &ObserveOptions,
     ready_timeout: Duration,
 ) -> io::Result<ObservedSockets> {
     let deadline = Instant::now() + ready_timeout.min(Duration::from_secs(u32::MAX.into()));
-    let plugin = observe(plugin, options, ready_timeout).await?;
     let Some(controller) = controller else {
+        let plugin = observe(plugin, scope, options, ready_timeout).await?;
         return Ok(ObservedSockets { plugin, controller: None });
     };
-    let ready_timeout = deadline.saturating_duration_since(Instant::now()).max(READY_TIMEOUT);
-    let controller = observe(controller, options, ready_timeout).await?;
+    let plugin = observe(plugin, scope.without_controller(), options, ready_timeout).await?;
+    let controller = if plugin.end().is_some() {
+        // The same process may have served both sockets.
+        Socket { unusable: plugin.unusable.clone(), ..Socket::new(controller.path()) }
+    } else {
+        let ready_timeout = deadline.saturating_duration_since(Instant::now()).max(READY_TIMEOUT);
+        let scope = CallScope { role: Role::Controller, ..scope };
+        observe(controller, scope, options, ready_timeout).await?
+    };
     Ok(ObservedSockets { plugin, controller: Some(controller) })
 }
 
@@ -113,6 +125,7 @@ pub(super) async fn observe_sockets(
 /// `ready_timeout` for Probe to return `ready=true`.
 pub(super) async fn observe(
     endpoint: &Endpoint,
+    scope: CallScope,
     options: &ObserveOptions,
     ready_timeout: Duration,
 ) -> io::Result<Socket> {
@@ -131,41 +144,17 @@ pub(super) async fn observe(
     }
     let target = CallTarget { endpoint, timeout: options.timeout };
     let mut client = RecordingClient::connect(target).await.map_err(io::Error::other)?;
-    socket.call_each_rpc_once(&mut client).await;
+    socket.call_each_rpc_once(&mut client, scope).await;
     if options.gentle {
         repeat_if_slow(&mut client, &mut socket.info).await;
         repeat_if_slow(&mut client, &mut socket.capabilities).await;
         repeat_if_slow(&mut client, &mut socket.probe).await;
         repeat_if_slow(&mut client, &mut socket.controller).await;
-        return Ok(socket);
+    } else {
+        socket.wait_until_ready(&mut client, ready_timeout).await;
+        socket.make_disruptive_calls(&mut client, options).await;
     }
-    socket.wait_until_ready(&mut client, ready_timeout).await;
-    socket.repeat_calls(&mut client).await;
-    socket.lost_connections = client.lost_connections;
-    if socket.lost_connections > 0 {
-        // Later calls would fail for the same reason. The early return below has the same purpose.
-        return Ok(socket);
-    }
-    if socket.controller.first().is_ok() {
-        let secrets = [("password".to_owned(), MARKER_SECRET.to_owned())].into();
-        let request = ValidateVolumeCapabilitiesRequest { secrets, ..Default::default() };
-        client.record_call(&mut socket.with_secret, &request).await;
-    }
-    if options.empty_requests {
-        socket.call_declared_rpcs(&mut client).await;
-    }
-    if socket.probe.first().is_ok() {
-        socket.abandon_calls(&mut client).await;
-        let after_cancel = socket.probe_after_cancel.failures();
-        if after_cancel.chain(socket.probe_after_lost_client.failures()).next().is_some() {
-            return Ok(socket);
-        }
-        socket.probe_concurrently(target).await;
-        socket.call_during_other_calls(&mut client).await;
-    }
-    if socket.info.first().is_ok() {
-        socket.try_authorities(target).await;
-    }
+    socket.unusable = client.find_end().await.map(str::to_owned);
     Ok(socket)
 }
 
@@ -200,21 +189,71 @@ impl Socket {
         }
     }
 
-    /// Calls each RPC once that describes the driver or shows whether a service exists.
-    pub(super) async fn call_each_rpc_once(&mut self, client: &mut RecordingClient<'_>) {
+    /// Calls each RPC in the scope once that describes the driver or shows whether a service
+    /// exists.
+    async fn call_each_rpc_once(&mut self, client: &mut RecordingClient<'_>, scope: CallScope) {
         client.record_empty_call(&mut self.info).await;
         client.record_empty_call(&mut self.capabilities).await;
         client.record_empty_call(&mut self.probe).await;
-        let timed_out = |error: &NoAnswer<'_>| matches!(error.failure, Failure::TimedOut(_));
-        if self.identity_failures().filter(timed_out).count() == 3 {
-            // The driver hangs, so each further call would also wait for the whole timeout.
+        if self.hangs() {
+            // Each further call would also wait for the whole timeout.
             return;
         }
-        client.record_empty_call(&mut self.controller).await;
-        client.record_empty_call(&mut self.node).await;
-        client.record_empty_call(&mut self.node_info).await;
-        client.record_empty_call(&mut self.group_controller).await;
-        client.record_empty_call(&mut self.snapshot_metadata).await;
+        if scope.has_controller() {
+            client.record_empty_call(&mut self.controller).await;
+        }
+        if scope.has_node() {
+            client.record_empty_call(&mut self.node).await;
+            client.record_empty_call(&mut self.node_info).await;
+        }
+        let may_call = |service| {
+            scope.has_controller()
+                && (scope.has_undeclared || self.capabilities.declares(service) == Ok(true))
+        };
+        if may_call(Service::GroupControllerService) {
+            client.record_empty_call(&mut self.group_controller).await;
+        }
+        if may_call(Service::SnapshotMetadataService) {
+            client.record_empty_call(&mut self.snapshot_metadata).await;
+        }
+    }
+
+    /// Makes the calls that a gentle observation leaves out. Returns as soon as later calls would
+    /// fail for the same reason as an earlier call.
+    async fn make_disruptive_calls(
+        &mut self,
+        client: &mut RecordingClient<'_>,
+        options: &ObserveOptions,
+    ) {
+        self.repeat_calls(client).await;
+        self.lost_connections = client.lost_connections;
+        if self.lost_connections > 0 {
+            return;
+        }
+        if self.controller.first().is_ok() {
+            let secrets = [("password".to_owned(), MARKER_SECRET.to_owned())].into();
+            let request = ValidateVolumeCapabilitiesRequest { secrets, ..Default::default() };
+            client.record_call(&mut self.with_secret, &request).await;
+        }
+        if options.empty_requests {
+            self.call_declared_rpcs(client).await;
+        }
+        if self.probe.first().is_ok() {
+            self.abandon_calls(client).await;
+            let after_cancel = self.probe_after_cancel.failures();
+            if after_cancel.chain(self.probe_after_lost_client.failures()).next().is_some()
+                || client.find_end().await.is_some()
+            {
+                return;
+            }
+            client.step = "during concurrent calls of Probe".to_owned();
+            self.probe_concurrently(client.target).await;
+            self.call_during_other_calls(client).await;
+        }
+        if self.info.first().is_ok() && client.find_end().await.is_none() {
+            client.step = "during GetPluginInfo with the socket's path as authority".to_owned();
+            self.try_authorities(client.target).await;
+        }
     }
 
     /// Repeats Probe while it returns `ready=false`, until the timeout expires.
@@ -223,7 +262,10 @@ impl Socket {
         let is_starting = |call: &Call<ProbeResponse>| {
             matches!(call.result, Ok(ProbeResponse { ready: Some(false) }))
         };
-        while self.probe.calls.last().is_some_and(is_starting) && started.elapsed() < timeout {
+        while self.probe.calls.last().is_some_and(is_starting)
+            && started.elapsed() < timeout
+            && client.connection().await.is_ok()
+        {
             sleep(Duration::from_millis(100)).await;
             client.record_empty_call(&mut self.probe).await;
         }
@@ -277,7 +319,7 @@ impl Socket {
         {
             client.record_empty_call(&mut self.probe_during_open_call).await;
         }
-        if self.probe.fastest() >= Some(SLOW_PROBE) {
+        if self.probe.fastest() >= Some(SLOW_PROBE) && client.connection().await.is_ok() {
             let target = client.target;
             let info = async {
                 // This delay lets the Probe reach the driver first.
@@ -291,13 +333,14 @@ impl Socket {
     /// Cancels calls, and then closes connections in the middle of calls. After each step, Probe
     /// shows whether the driver still works.
     async fn abandon_calls(&mut self, client: &mut RecordingClient<'_>) {
-        if let Ok(connection) = client.connection().await {
-            drop(connection.start_calls(PROBE, CONCURRENT_CALLERS, CONCURRENT_CALLERS).await);
-            client.record_empty_call(&mut self.probe_after_cancel).await;
-            if self.probe_after_cancel.first().is_err() {
-                return;
-            }
+        let Ok(connection) = client.connection().await else { return };
+        drop(connection.start_calls(PROBE, CONCURRENT_CALLERS, CONCURRENT_CALLERS).await);
+        client.step = "after calls of Probe were cancelled".to_owned();
+        self.probe_after_cancel.calls.push(client.call(PROBE, &()).await);
+        if self.probe_after_cancel.first().is_err() {
+            return;
         }
+        client.step = "after clients disconnected during Probe".to_owned();
         for _ in 0..CONCURRENT_CALLERS {
             if let Ok(mut connection) = GrpcConnection::open(client.target).await {
                 let calls = connection.start_calls(PROBE, 1, 1).await;

@@ -94,6 +94,7 @@ impl Annotated<'_> {
             "log": self.notes.log.as_ref().map(|path| path.display().to_string()),
             "seconds": self.report.took.as_secs_f64(), "rules": rules.collect::<Value>(),
             "findings": findings.collect::<Value>(), "gaps": gaps.collect::<Value>(),
+            "uncalled": self.notes.uncalled,
         })
     }
 
@@ -212,7 +213,7 @@ impl Annotated<'_> {
     }
 
     /// Returns the text below the findings: a hint about `--skip`, the path of the log, and the
-    /// rules that were not tested.
+    /// rules and services that were not tested.
     fn footer(&self) -> String {
         let mut out = String::new();
         if !self.findings().is_empty() {
@@ -227,6 +228,7 @@ impl Annotated<'_> {
             let list = ids.join(", ").replace(", CSI-ID-", ", ");
             out += &format!("{heading}  {:>2}  {} ({list})\n", ids.len(), printable(reason));
         }
+        out.extend(self.notes.uncalled.iter().map(|line| format!("\n{line}\n")));
         out
     }
 }

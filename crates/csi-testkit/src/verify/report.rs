@@ -52,6 +52,9 @@ pub struct Notes {
     pub findings: Vec<Finding>,
     /// The rules that could not test everything, each as the rule's ID and the reason.
     pub gaps: Vec<(&'static str, String)>,
+    /// The last line of the report, if some services were not called. It names these services, and
+    /// says how to test them.
+    pub uncalled: Option<String>,
 }
 
 /// The reason why a run did not finish its work.

@@ -8,12 +8,10 @@ mod probe;
 mod process;
 mod protocol;
 
-use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
 use csi_proto::csi::v1::{GetPluginInfoResponse, NodeGetInfoResponse};
-use tonic::Code;
 
 use super::Profile;
 use crate::observation::{Answers, Failure, NoAnswer, Observation, Process, Socket};
@@ -71,13 +69,16 @@ pub enum Problem {
 }
 
 /// The function that tests a rule. The variant selects which of the driver's recorded responses the
-/// function gets.
+/// function gets. If the driver has ended, only the first three variants are tested, because the
+/// others need calls that were never made.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RuleTest {
     /// Tests the response of GetPluginInfo on each socket.
     PluginInfo(fn(&GetPluginInfoResponse) -> RuleResult),
     /// Tests the response of NodeGetInfo on the driver's main socket.
     NodeInfo(fn(&NodeGetInfoResponse) -> RuleResult),
+    /// Tests each socket, with no more than its file and its first Identity calls.
+    FirstCalls(fn(&Socket) -> RuleResult),
     /// Tests the driver's main socket, which is the socket that the kubelet calls.
     NodeSocket(fn(&Socket) -> RuleResult),
     /// Tests each socket of the driver separately.
@@ -142,14 +143,42 @@ impl Rule {
     /// Returns [`Problem::Failed`] if the driver breaks the rule, and [`Problem::NotTested`] if the
     /// observation lacks the data that the rule needs.
     pub fn check(&self, observation: &Observation) -> Result<(), Problem> {
-        let observation = &*without_unused_services(observation);
+        if let Some((rule, end)) = end_finding(observation) {
+            if rule.id == self.id {
+                return failed(end);
+            }
+            let needs_only_first_calls = matches!(
+                self.test,
+                RuleTest::PluginInfo(_) | RuleTest::NodeInfo(_) | RuleTest::FirstCalls(_)
+            );
+            return match self.run_test(observation) {
+                result @ (Ok(()) | Err(Problem::Failed(_))) if needs_only_first_calls => result,
+                _ => not_tested(end),
+            };
+        }
+        match self.run_test(observation) {
+            // The rule's own reason could name a flag that would not help.
+            Err(Problem::NotTested(_))
+                if observation.sockets().any(|(_, socket)| socket.hangs()) =>
+            {
+                not_tested("the driver does not respond")
+            }
+            result => result,
+        }
+    }
+
+    fn run_test(&self, observation: &Observation) -> RuleResult {
         match self.test {
             RuleTest::PluginInfo(test) => {
                 on_each_socket(observation, |socket| test(socket.info.first()?))
             }
-            RuleTest::NodeInfo(test) => test(observation.plugin.node_info.first()?),
+            RuleTest::NodeInfo(test) => {
+                on_socket(&observation.plugin, |socket| test(socket.node_info.first()?))
+            }
             RuleTest::NodeSocket(test) => on_socket(&observation.plugin, test),
-            RuleTest::EachSocket(test) => on_each_socket(observation, test),
+            RuleTest::FirstCalls(test) | RuleTest::EachSocket(test) => {
+                on_each_socket(observation, test)
+            }
             RuleTest::Process(test) => test(process_record(observation)?),
             RuleTest::WholeDriver(test) => test(observation),
             RuleTest::NeedsFlag(flag) => not_tested(format!("needs {flag}")),
@@ -167,36 +196,31 @@ impl Rule {
     }
 }
 
-/// Returns the recorded responses without those that do not matter in a cluster. If the driver has
-/// a separate controller socket, these are the Controller responses on the node's socket, and the
-/// Node responses on the controller's socket.
-fn without_unused_services(observation: &Observation) -> Cow<'_, Observation> {
-    /// Replaces the results of an RPC on one socket (`unused`) with UNIMPLEMENTED, if the driver's
-    /// other socket (`used`) implements that RPC.
-    fn mark_unimplemented<T>(unused: &mut Answers<T>, used: &Answers<T>) {
-        if used.is_served() != Some(true) {
-            return;
-        }
-        for call in &mut unused.calls {
-            let message = "the other socket has this service".to_owned();
-            call.result =
-                Err(Failure::Error { code: Code::Unimplemented, message, has_details: false });
-        }
-    }
-    let Some(mut controller) = observation.controller.clone() else {
-        return Cow::Borrowed(observation);
+/// Returns the one rule that reports the driver's end, and the message of its finding. Returns
+/// `None` if the driver has survived all calls.
+///
+/// A report has this rule with any profile and any selection of rules. It would otherwise pass,
+/// although most rules were not tested.
+pub fn end_finding(observation: &Observation) -> Option<(&'static Rule, String)> {
+    let (name, socket) = observation.ended_socket()?;
+    let rule = if socket.probe_after_cancel.failures().next().is_some() {
+        basic_rule("CSI-ID-141")
+    } else if socket.probe_after_lost_client.failures().next().is_some() {
+        basic_rule("CSI-ID-142")
+    } else {
+        aborted_call_rule()
     };
-    let mut node = observation.plugin.clone();
-    mark_unimplemented(&mut node.controller, &controller.controller);
-    mark_unimplemented(&mut node.group_controller, &controller.group_controller);
-    mark_unimplemented(&mut node.snapshot_metadata, &controller.snapshot_metadata);
-    node.with_secret.calls.clear();
-    node.declared_rpcs.retain(|(_, record)| record.rpc.starts_with("Node/"));
-    mark_unimplemented(&mut controller.node, &node.node);
-    mark_unimplemented(&mut controller.node_info, &node.node_info);
-    controller.declared_rpcs.retain(|(_, record)| !record.rpc.starts_with("Node/"));
-    let process = observation.process.clone();
-    Cow::Owned(Observation { plugin: node, controller: Some(controller), process, ..*observation })
+    Some((rule, format!("{name}{}", socket.end()?)))
+}
+
+/// Returns the rule that a driver breaks if it ends during an ordinary call.
+pub(super) fn aborted_call_rule() -> &'static Rule {
+    basic_rule("CSI-ID-008")
+}
+
+fn basic_rule(id: &str) -> &'static Rule {
+    let mut rules = RULES.iter().flat_map(|(_, rules)| *rules);
+    rules.find(|rule| rule.id == id).expect("IDs never change")
 }
 
 /// Skips the rule if `rpc` seems to fail only because its service runs on another socket, which was
@@ -213,6 +237,7 @@ fn skip_if_service_is_unused<A, B, C>(
 ) -> RuleResult {
     let Err(error) = rpc.first() else { return Ok(()) };
     let seems_unused = error.to_string().contains("nil pointer")
+        || matches!(error.failure, Failure::Lost(_))
         || same_service_rpc.first().is_err_and(|second| second.failure == error.failure);
     if seems_unused && !observation.complete && other_service_rpc.first().is_ok() {
         skip_if_unimplemented(rpc)?;
@@ -238,8 +263,8 @@ fn on_each_socket(observation: &Observation, test: impl Fn(&Socket) -> RuleResul
 /// Runs a test on one socket. Skips the rule if no call could be made on the socket.
 fn on_socket(socket: &Socket, test: impl Fn(&Socket) -> RuleResult) -> RuleResult {
     match &socket.unusable {
-        Some(reason) => not_tested(reason),
-        None => test(socket),
+        Some(reason) if socket.end().is_none() => not_tested(reason),
+        _ => test(socket),
     }
 }
 
@@ -296,12 +321,36 @@ fn expect_unchanged<T, K: PartialEq + fmt::Display>(
     }
 }
 
-/// Skips the rule if the driver does not implement this RPC.
+/// Skips the rule if the driver does not implement this RPC, or if the RPC was not called.
 fn skip_if_unimplemented<T>(record: &Answers<T>) -> RuleResult {
     match record.first() {
-        Err(reason) if record.is_served() == Some(false) => Err(reason.into()),
+        Err(reason) if record.is_served() == Some(false) || !record.was_called() => {
+            Err(reason.into())
+        }
         _ => Ok(()),
     }
+}
+
+/// Whether the driver implements this RPC. Skips the rule if the first call got no response, or if
+/// the RPC was not called.
+fn is_implemented<T>(record: &Answers<T>) -> Result<bool, Problem> {
+    match record.is_served() {
+        Some(is_served) => Ok(is_served),
+        None => record.first().map(|_| true).map_err(Problem::from),
+    }
+}
+
+/// Whether the driver has returned an error or has aborted the call.
+fn is_error_or_abort(failure: &Failure) -> bool {
+    matches!(failure, Failure::Error { .. } | Failure::Lost(_))
+}
+
+/// Skips the rule unless ValidateVolumeCapabilities got a response.
+fn skip_without_validation(socket: &Socket) -> RuleResult {
+    if socket.controller.was_called() && !socket.with_secret.was_called() {
+        return not_tested("the socket has no Controller service");
+    }
+    is_implemented(&socket.with_secret).map(drop)
 }
 
 /// Skips the rule if the driver aborted a call of the Identity service, because another rule
@@ -322,6 +371,6 @@ fn expect_faster_than<T>(record: &Answers<T>, seconds: u64) -> RuleResult {
 /// Lets `?` skip a rule if a call that the rule depends on has failed.
 impl From<NoAnswer<'_>> for Problem {
     fn from(reason: NoAnswer<'_>) -> Self {
-        Self::NotTested(reason.to_string())
+        Self::NotTested(reason.why_not_tested())
     }
 }

@@ -106,9 +106,61 @@ fn verify_command_ignores_errors_of_the_controller_service_on_the_node_socket_an
         assert_eq!(failed(&Observation { complete: false, ..alone.clone() }), [""; 0]);
     }
     fail_calls(&mut node.plugin.with_secret, Code::Unimplemented, "");
-    let swapped = Observation { controller: Some(node.plugin.clone()), ..controller.clone() };
+    let swapped = Observation { controller: Some(node.plugin), ..controller };
     assert_eq!(failed(&swapped), ["CSI-ID-052", "CSI-ID-057", "CSI-ID-089"]);
-    assert_eq!(failed(&Observation { controller: Some(controller.plugin), ..node }), [""; 0]);
+}
+
+#[test]
+fn a_call_that_a_running_driver_aborts_never_counts_as_a_response() {
+    let cases: [(AddFault, &[&str]); 7] = [
+        (|driver| set_results(&mut driver.plugin.info, lost_connection()), &["001", "004"]),
+        (|driver| set_results(&mut driver.plugin.probe, lost_connection()), &["060", "061"]),
+        (|driver| set_results(&mut driver.plugin.node_info, lost_connection()), &["054"]),
+        (|driver| set_results(&mut driver.plugin.controller, lost_connection()), &["040", "041"]),
+        (|driver| set_results(&mut driver.plugin.with_secret, lost_connection()), &["057", "098"]),
+        (|driver| set_results(&mut driver.plugin.declared_rpcs[0].1, lost_connection()), &["053"]),
+        (
+            |driver| {
+                undeclare_service(driver, 3);
+                set_results(&mut driver.plugin.group_controller, lost_connection());
+                set_results(&mut driver.plugin.snapshot_metadata, lost_connection());
+            },
+            &["043", "044", "045"],
+        ),
+    ];
+    for (add_fault, numbers) in cases {
+        let mut observation = correct_driver();
+        add_fault(&mut observation);
+        let untested =
+            rules_with_problem(&observation, |problem| matches!(problem, Problem::NotTested(_)));
+        for number in numbers {
+            assert!(untested.iter().any(|id| id.ends_with(number)), "{number}: {untested:?}");
+        }
+    }
+}
+
+#[test]
+fn a_driver_that_ends_fails_one_rule_and_passes_no_rule_about_its_process() {
+    let cases: [(AddFault, &str); 3] = [
+        (|_| (), "CSI-ID-008"),
+        (
+            |driver| set_results(&mut driver.plugin.probe_after_cancel, lost_connection()),
+            "CSI-ID-141",
+        ),
+        (
+            |driver| set_results(&mut driver.plugin.probe_after_lost_client, lost_connection()),
+            "CSI-ID-142",
+        ),
+    ];
+    for (add_fault, id) in cases {
+        let mut observation = correct_driver();
+        add_fault(&mut observation);
+        observation.plugin.unusable = Some("the driver ended".into());
+        let failed =
+            rules_with_problem(&observation, |problem| matches!(problem, Problem::Failed(_)));
+        assert_eq!(failed, [id]);
+        assert!(rules_with_problem(&observation, |_| true).contains(&"CSI-ID-178"));
+    }
 }
 
 #[test]
@@ -169,7 +221,10 @@ const FAULTS: &[(&str, AddFault)] = &[
     ("CSI-ID-004", |driver| fail_calls(&mut driver.plugin.info, Code::Internal, "no name")),
     ("CSI-ID-005", |driver| fail_calls(&mut driver.plugin.capabilities, Code::Internal, "no list")),
     ("CSI-ID-006", |driver| set_results(&mut driver.plugin.probe, Err(Failure::TimedOut(SECOND)))),
-    ("CSI-ID-007", |driver| driver.plugin.unusable = Some("it speaks HTTP/1.1".into())),
+    ("CSI-ID-007", |driver| {
+        let unusable = Some("it speaks HTTP/1.1".into());
+        driver.plugin = Socket { unusable, ..Socket::new(Path::new("/run/csi/csi.sock")) };
+    }),
     ("CSI-ID-008", |driver| set_results(&mut driver.plugin.probe, lost_connection())),
     ("CSI-ID-010", |driver| set_name(driver, "")),
     ("CSI-ID-011", |driver| set_name(driver, &format!("{}.acme.io", "x".repeat(56)))),
@@ -244,11 +299,13 @@ const FAULTS: &[(&str, AddFault)] = &[
         edit_responses(&mut driver.plugin.controller, |response| response.capabilities.clear());
     }),
     ("CSI-ID-052", |driver| fail_calls(&mut driver.plugin.controller, Code::Internal, "no list")),
+    ("CSI-ID-052", |driver| set_results(&mut driver.plugin.controller, lost_connection())),
     ("CSI-ID-053", |driver| {
         fail_calls(&mut driver.plugin.declared_rpcs[0].1, Code::Unimplemented, "");
     }),
     ("CSI-ID-054", |driver| fail_calls(&mut driver.plugin.node_info, Code::Unimplemented, "")),
     ("CSI-ID-055", |driver| fail_calls(&mut driver.plugin.node, Code::Unimplemented, "")),
+    ("CSI-ID-055", |driver| set_results(&mut driver.plugin.node, lost_connection())),
     ("CSI-ID-057", |driver| fail_calls(&mut driver.plugin.with_secret, Code::Unimplemented, "")),
     ("CSI-ID-060", |driver| fail_calls(&mut driver.plugin.probe, Code::Unavailable, "no array")),
     ("CSI-ID-061", |driver| {
@@ -307,6 +364,7 @@ const FAULTS: &[(&str, AddFault)] = &[
         edit_last_response(&mut driver.plugin.node_info, |response| response.node_id.push('x'));
     }),
     ("CSI-ID-089", |driver| fail_calls(&mut driver.plugin.node_info, Code::Internal, "no ID")),
+    ("CSI-ID-089", |driver| set_results(&mut driver.plugin.node_info, lost_connection())),
     ("CSI-ID-095", |driver| {
         fail_calls(&mut driver.plugin.snapshot_metadata, Code::InvalidArgument, "");
     }),

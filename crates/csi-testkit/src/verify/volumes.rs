@@ -22,6 +22,8 @@
 //!
 //! # Rare cases
 //!
+//! - If the driver ends by itself, the report has a finding of CSI-ID-008 with the call. The run
+//!   then only cleans up, and the remaining cases are not tested.
 //! - If a case fails with an injected timeout or crash, it is repeated without that interruption.
 //!   If it fails again, the interruption was not the cause, and the result is "not tested". Data
 //!   loss is a failure in both runs.
@@ -263,7 +265,11 @@ impl Run {
         let is_stopped = Arc::clone(&run.is_stopped);
         // The run has its own thread, because it blocks and may enter its own mount namespace.
         thread::Builder::new().name("verify-volumes".into()).spawn(move || {
-            let result = runner::run(plugin, options, &journal, is_stopped);
+            let mut result = runner::run(plugin, options, &journal, is_stopped);
+            // A driver's end is a finding, even if it has kept the tests from beginning.
+            if journal.lock().end.get().is_some() {
+                result = Ok(());
+            }
             // A temporary log is deleted when its last owner is dropped. This thread must not be
             // that owner.
             drop(journal);

@@ -14,8 +14,9 @@ impl RunningDriver for Observation {
     }
 
     fn has_controller_capability(&self, rpc: ControllerRpc) -> Option<bool> {
-        let record = &self.controller.as_ref().unwrap_or(&self.plugin).controller;
-        let has_no_controller = self.complete && record.is_served() == Some(false);
+        let record = &self.controller_socket().controller;
+        let has_no_controller =
+            self.is_controller_socket_known() && record.is_served() == Some(false);
         record.declares(rpc).ok().or(has_no_controller.then_some(false))
     }
 
@@ -24,7 +25,7 @@ impl RunningDriver for Observation {
     }
 
     fn has_topology(&self) -> Option<bool> {
-        let socket = self.controller.as_ref().unwrap_or(&self.plugin);
+        let socket = self.controller_socket();
         socket.capabilities.declares(Service::VolumeAccessibilityConstraints).ok()
     }
 

@@ -11,15 +11,16 @@ use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use csi_proto::csi::v1::plugin_capability::volume_expansion::Type as Expansion;
 use csi_proto::csi::v1::{GetPluginCapabilitiesResponse, PluginCapability};
 
-use super::RuleTest::{EachSocket, WholeDriver};
+use super::RuleTest::{EachSocket, FirstCalls, NodeSocket, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
 use super::process::{expect_same_after_restart, restart_record};
 use super::{
     NEEDS_ALL_SOCKETS, Problem, Rule, RuleResult, expect_no_failure, expect_unchanged, failed,
-    fails_if, not_tested, on_each_socket, on_socket, process_record, separate_controller_socket,
-    skip_if_call_was_aborted, skip_if_service_is_unused, skip_if_unimplemented,
+    fails_if, is_error_or_abort, is_implemented, not_tested, on_each_socket, on_socket,
+    process_record, separate_controller_socket, skip_if_call_was_aborted,
+    skip_if_service_is_unused, skip_if_unimplemented, skip_without_validation,
 };
-use crate::observation::{Answers, Failure, Observation, Socket};
+use crate::observation::{Answers, Observation, Socket};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
 pub(super) static RULES: &[Rule] = &[
@@ -30,7 +31,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi.proto, PluginCapability",
         reason: "An entry without a type means nothing, and csi-sanity fails.",
         fix: "Set the type of each capability. An unset type appears as UNKNOWN.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
             let capabilities = &socket.capabilities.first()?.capabilities;
             let empty = capabilities.iter().any(has_no_type);
             fails_if!(empty, "GetPluginCapabilities has an entry without a type")
@@ -54,7 +55,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "No known caller reads this capability, and csi-sanity fails. A newer \
                  specification may define it.",
         fix: "Use the constants that are generated from csi.proto.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
             let capabilities = &socket.capabilities.first()?.capabilities;
             let found = capabilities
                 .iter()
@@ -71,7 +72,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Duplicates are harmless, but often mean that the driver appends to the same list \
                  in each call.",
         fix: "Build the list once, when the driver starts.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
             let capabilities = &socket.capabilities.first()?.capabilities;
             let different: BTreeSet<_> = capabilities.iter().map(capability_name).collect();
             let all = capabilities.len();
@@ -155,7 +156,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Register the Controller service on the gRPC server, or do not declare it.",
         test: WholeDriver(|observation| {
             expect_served_if_declared(observation, Service::ControllerService, |socket| {
-                socket.controller.is_served()
+                is_implemented(&socket.controller)
             })
         }),
     },
@@ -181,7 +182,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Register the GroupController service on the gRPC server, or do not declare it.",
         test: WholeDriver(|observation| {
             expect_served_if_declared(observation, Service::GroupControllerService, |socket| {
-                socket.group_controller.is_served()
+                is_implemented(&socket.group_controller)
             })
         }),
     },
@@ -210,7 +211,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Register the SnapshotMetadata service on the gRPC server, or do not declare it.",
         test: WholeDriver(|observation| {
             expect_served_if_declared(observation, Service::SnapshotMetadataService, |socket| {
-                socket.snapshot_metadata.is_served()
+                is_implemented(&socket.snapshot_metadata)
             })
         }),
     },
@@ -237,7 +238,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Volumes get no node affinity, so pods start on nodes that cannot reach them.",
         fix: "Return VOLUME_ACCESSIBILITY_CONSTRAINTS from GetPluginCapabilities. If no PV \
             uses the topology, NodeGetInfo may return no topology instead.",
-        test: EachSocket(|socket| {
+        test: NodeSocket(|socket| {
             let declared = socket.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
             let topology = &socket.node_info.first()?.accessible_topology;
             let segments = topology.as_ref().map_or(0, |topology| topology.segments.len());
@@ -256,7 +257,7 @@ pub(super) static RULES: &[Rule] = &[
             key found\".",
         fix: "Return accessible_topology from NodeGetInfo, remove the capability, or run the \
               provisioner with --feature-gates=Topology=false.",
-        test: EachSocket(|socket| {
+        test: NodeSocket(|socket| {
             let declared = socket.capabilities.declares(Service::VolumeAccessibilityConstraints)?;
             let topology = &socket.node_info.first()?.accessible_topology;
             let empty = topology.as_ref().is_none_or(|topology| topology.segments.is_empty());
@@ -311,7 +312,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The sidecars call it at startup, and exit if it fails.",
         fix: "Return the list from memory.",
         test: WholeDriver(|observation| {
-            on_socket(observation.controller.as_ref().unwrap_or(&observation.plugin), |socket| {
+            on_socket(observation.controller_socket(), |socket| {
                 skip_if_unimplemented(&socket.controller)?;
                 skip_if_service_is_unused(
                     observation,
@@ -319,9 +320,7 @@ pub(super) static RULES: &[Rule] = &[
                     &socket.with_secret,
                     &socket.node_info,
                 )?;
-                expect_no_failure(socket.controller.failures(), |failure| {
-                    matches!(failure, Failure::Error { .. })
-                })
+                expect_no_failure(socket.controller.failures(), is_error_or_abort)
             })
         }),
     },
@@ -336,10 +335,14 @@ pub(super) static RULES: &[Rule] = &[
             if socket.declared_rpcs.is_empty() {
                 return not_tested("needs --empty-requests, and a driver with storage RPCs");
             }
-            let missing =
-                socket.declared_rpcs.iter().find(|(_, record)| record.is_served() == Some(false));
-            let Some((capability, record)) = missing else { return Ok(()) };
-            failed(format!("{capability} is declared, but {} is not implemented", record.name()))
+            for (capability, record) in &socket.declared_rpcs {
+                let rpc = record.name();
+                fails_if!(
+                    !is_implemented(record)?,
+                    "{capability} is declared, but {rpc} is not implemented"
+                )?;
+            }
+            Ok(())
         }),
     },
     Rule {
@@ -351,9 +354,7 @@ pub(super) static RULES: &[Rule] = &[
                  implement it.",
         fix: "Implement ValidateVolumeCapabilities. Return NOT_FOUND if the volume does not exist.",
         test: EachSocket(|socket| {
-            if socket.with_secret.calls.is_empty() {
-                return not_tested("the socket has no Controller service");
-            }
+            skip_without_validation(socket)?;
             fails_if!(
                 socket.with_secret.is_served() == Some(false),
                 "ValidateVolumeCapabilities is not implemented"
@@ -438,23 +439,25 @@ fn capability_list(response: &GetPluginCapabilitiesResponse) -> String {
     format!("[{}]", Vec::from_iter(names).join(", "))
 }
 
-/// Fails the rule if the driver declares a service, but none of its sockets serves the service.
+/// Fails the rule if the driver declares a service, but the controller's socket does not serve it.
 fn expect_served_if_declared(
     observation: &Observation,
     service: Service,
-    is_served: fn(&Socket) -> Option<bool>,
+    is_served: fn(&Socket) -> Result<bool, Problem>,
 ) -> RuleResult {
     if !observation.plugin.capabilities.declares(service)? {
         return Ok(());
     }
-    let served: Vec<_> = observation.sockets().map(|(_, socket)| is_served(socket)).collect();
-    if served.contains(&Some(true)) {
-        return Ok(());
-    }
-    if !observation.complete {
-        return not_tested(NEEDS_ALL_SOCKETS);
-    }
-    failed(format!("{} is declared, but no socket has the service", service.as_str_name()))
+    on_socket(observation.controller_socket(), |socket| {
+        if is_served(socket)? {
+            return Ok(());
+        }
+        if !observation.is_controller_socket_known() {
+            return not_tested(NEEDS_ALL_SOCKETS);
+        }
+        let service = service.as_str_name();
+        failed(format!("{service} is declared, but the controller's socket lacks the service"))
+    })
 }
 
 /// Fails the rule if the socket implements the RPC in `record`, but does not declare that RPC's
@@ -464,7 +467,13 @@ fn expect_declared_if_served<T>(
     socket: &Socket,
     service: Service,
 ) -> RuleResult {
-    if record.is_served() == Some(false) {
+    if service != Service::ControllerService
+        && !record.was_called()
+        && !socket.capabilities.declares(service)?
+    {
+        return not_tested("needs --command, to call a controller's undeclared services");
+    }
+    if !is_implemented(record)? {
         let service = record.rpc.split('/').next().unwrap_or_default();
         return not_tested(format!("the socket has no {service} service"));
     }
@@ -477,11 +486,11 @@ fn expect_declared_if_served<T>(
 /// Whether the driver's Controller service declares EXPAND_VOLUME. Returns [`Problem::NotTested`]
 /// if that service may be on a socket that was not observed.
 fn controller_can_expand(observation: &Observation) -> Result<bool, Problem> {
-    let declares =
-        |(_, socket): (_, &Socket)| socket.controller.declares(ControllerRpc::ExpandVolume).ok();
-    match observation.sockets().find_map(declares) {
-        Some(can_expand) => Ok(can_expand),
-        None if observation.complete => Ok(false),
-        None => Err(Problem::NotTested(NEEDS_ALL_SOCKETS.to_owned())),
+    let controller = &observation.controller_socket().controller;
+    is_implemented(controller)?;
+    match controller.declares(ControllerRpc::ExpandVolume) {
+        Ok(can_expand) => Ok(can_expand),
+        Err(_) if observation.is_controller_socket_known() => Ok(false),
+        Err(_) => Err(Problem::NotTested(NEEDS_ALL_SOCKETS.to_owned())),
     }
 }

@@ -3,11 +3,11 @@
 
 use csi_identity::{PluginName, is_semver};
 
-use super::RuleTest::{EachSocket, PluginInfo, WholeDriver};
+use super::RuleTest::{EachSocket, FirstCalls, PluginInfo, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
 use super::{
-    Rule, RuleResult, expect_no_failure, expect_unchanged, failed, fails_if, process_record,
-    separate_controller_socket, skip_if_unimplemented,
+    Rule, RuleResult, expect_no_failure, expect_unchanged, fails_if, is_implemented,
+    process_record, separate_controller_socket, skip_if_unimplemented,
 };
 use crate::observation::{Answers, Failure};
 use crate::verify::Profile::{Kubernetes, Nomad};
@@ -22,7 +22,7 @@ pub(super) static RULES: &[Rule] = &[
                  get the driver's name.",
         fix: "Implement GetPluginInfo, and register the Identity service on the driver's gRPC \
               server.",
-        test: EachSocket(|socket| expect_implemented(&socket.info)),
+        test: FirstCalls(|socket| expect_implemented(&socket.info)),
     },
     Rule {
         id: "CSI-ID-002",
@@ -33,7 +33,7 @@ pub(super) static RULES: &[Rule] = &[
                  call is not implemented.",
         fix: "Implement GetPluginCapabilities. A driver without capabilities returns an empty \
               list.",
-        test: EachSocket(|socket| expect_implemented(&socket.capabilities)),
+        test: FirstCalls(|socket| expect_implemented(&socket.capabilities)),
     },
     Rule {
         id: "CSI-ID-003",
@@ -43,7 +43,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The controller sidecars call Probe at startup, and exit if Probe is not \
                  implemented. livenessprobe makes the kubelet restart the driver.",
         fix: "Implement Probe. A driver that has nothing to check returns ready=true.",
-        test: EachSocket(|socket| expect_implemented(&socket.probe)),
+        test: FirstCalls(|socket| expect_implemented(&socket.probe)),
     },
     Rule {
         id: "CSI-ID-004",
@@ -53,7 +53,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers give up after one error: the sidecars exit, and Nomad restarts the \
                  driver.",
         fix: "Return the name and version from memory, without calling the storage system.",
-        test: EachSocket(|socket| expect_no_error(&socket.info)),
+        test: FirstCalls(|socket| expect_no_error(&socket.info)),
     },
     Rule {
         id: "CSI-ID-005",
@@ -62,7 +62,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "csi-lib-utils 0.24, Nomad",
         reason: "The sidecars exit, and Nomad reports the driver as unhealthy.",
         fix: "Return the list from memory. It depends only on the driver's version.",
-        test: EachSocket(|socket| expect_no_error(&socket.capabilities)),
+        test: FirstCalls(|socket| expect_no_error(&socket.capabilities)),
     },
     Rule {
         id: "CSI-ID-006",
@@ -296,15 +296,12 @@ pub(super) static RULES: &[Rule] = &[
 
 /// Fails the rule if the RPC returns UNIMPLEMENTED. Skips the rule if the call got no response.
 fn expect_implemented<T>(record: &Answers<T>) -> RuleResult {
-    match record.is_served() {
-        Some(true) => Ok(()),
-        Some(false) => failed(format!("{} is not implemented", record.name())),
-        None => record.first().map(drop).map_err(Into::into),
-    }
+    fails_if!(!is_implemented(record)?, "{} is not implemented", record.name())
 }
 
 /// Fails the rule if the first call of an implemented RPC returned a gRPC error.
 fn expect_no_error<T>(record: &Answers<T>) -> RuleResult {
+    is_implemented(record)?;
     skip_if_unimplemented(record)?;
     expect_no_failure(record.first().err().into_iter(), |failure| {
         matches!(failure, Failure::Error { .. })

@@ -8,10 +8,9 @@ use csi_proto::csi::v1::NodeGetInfoResponse;
 use super::RuleTest::{NodeInfo, NodeSocket, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
 use super::{
-    Rule, expect_no_failure, expect_unchanged, failed, fails_if, on_socket,
-    skip_if_service_is_unused, skip_if_unimplemented,
+    Rule, expect_no_failure, expect_unchanged, failed, fails_if, is_error_or_abort, is_implemented,
+    on_socket, skip_if_service_is_unused, skip_if_unimplemented,
 };
-use crate::observation::Failure;
 use crate::verify::Profile::{Kubernetes, Nomad};
 
 pub(super) static RULES: &[Rule] = &[
@@ -25,7 +24,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Implement NodeGetInfo, and return at least node_id.",
         test: NodeSocket(|socket| {
             skip_if_unimplemented(&socket.node)?;
-            fails_if!(socket.node_info.is_served() == Some(false), "NodeGetInfo is not implemented")
+            fails_if!(!is_implemented(&socket.node_info)?, "NodeGetInfo is not implemented")
         }),
     },
     Rule {
@@ -37,9 +36,7 @@ pub(super) static RULES: &[Rule] = &[
         fix: "Implement NodeGetCapabilities. An empty list is fine.",
         test: NodeSocket(|socket| {
             socket.node_info.first()?;
-            expect_no_failure(socket.node.failures(), |failure| {
-                matches!(failure, Failure::Error { .. })
-            })
+            expect_no_failure(socket.node.failures(), is_error_or_abort)
         }),
     },
     Rule {
@@ -221,9 +218,7 @@ pub(super) static RULES: &[Rule] = &[
                     &socket.node,
                     &socket.controller,
                 )?;
-                expect_no_failure(socket.node_info.failures(), |failure| {
-                    matches!(failure, Failure::Error { .. })
-                })
+                expect_no_failure(socket.node_info.failures(), is_error_or_abort)
             })
         }),
     },

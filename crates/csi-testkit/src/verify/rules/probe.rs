@@ -5,10 +5,12 @@ use std::time::Duration;
 use csi_proto::csi::v1::ProbeResponse;
 use tonic::Code;
 
-use super::RuleTest::EachSocket;
+use super::RuleTest::{EachSocket, FirstCalls};
 use super::Severity::{Advice, Breaks, Must};
 use super::protocol::is_decode_error;
-use super::{Rule, expect_faster_than, expect_no_failure, fails_if, skip_if_call_was_aborted};
+use super::{
+    Rule, expect_faster_than, expect_no_failure, fails_if, is_implemented, skip_if_call_was_aborted,
+};
 use crate::observation::{Answers, Call, Failure};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
@@ -21,7 +23,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The sidecars exit. They retry only after DEADLINE_EXCEEDED.",
         fix: "Return ready=false while the driver starts, and FAILED_PRECONDITION with a reason \
               if it is broken.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
+            is_implemented(&socket.probe)?;
             expect_no_failure(socket.probe.first().err().into_iter(), |failure| {
                 let Failure::Error { code, .. } = failure else { return false };
                 !matches!(code, Code::FailedPrecondition | Code::Unimplemented)
@@ -36,7 +39,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "The sidecars exit, and livenessprobe makes the kubelet restart the driver.",
         fix: "Fix the problem that the message describes. If the driver only needs more time, \
               return ready=false instead of an error.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
+            is_implemented(&socket.probe)?;
             expect_no_failure(socket.probe.first().err().into_iter(), |failure| {
                 matches!(failure, Failure::Error { code: Code::FailedPrecondition, .. })
             })
@@ -64,7 +68,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "csc, the command line client of gocsi",
         reason: "Most callers treat an unset field as true, but csc crashes on a nil pointer.",
         fix: "Return ready=true.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
             fails_if!(socket.probe.first()?.ready.is_none(), "Probe does not set ready")
         }),
     },

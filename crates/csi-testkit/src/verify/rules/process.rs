@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::RuleTest::{EachSocket, Process, WholeDriver};
+use super::RuleTest::{FirstCalls, Process, WholeDriver};
 use super::Severity::{Advice, Breaks, Must};
 use super::{Problem, Rule, RuleResult, failed, fails_if, process_record, skip_if_unimplemented};
 use crate::observation::{Answers, Process as ProcessRecord, Restart};
@@ -17,7 +17,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Any local user can call the driver, which runs as root, to publish volumes or \
                  delete data.",
         fix: "Bind the socket with mode 0600, or 0660 and a group.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
             let mode = socket.mode.unwrap_or_default();
             fails_if!(mode & 0o002 != 0, "the socket has mode {mode:04o}")
         }),
@@ -29,7 +29,7 @@ pub(super) static RULES: &[Rule] = &[
         source: "path_resolution(7)",
         reason: "Any local user can replace the socket, and then receive the secrets of volumes.",
         fix: "Give the directory mode 0755 or a stricter mode.",
-        test: EachSocket(|socket| {
+        test: FirstCalls(|socket| {
             let mode = socket.directory_mode.unwrap_or_default();
             // With the sticky bit, as on /tmp, only the owner may replace a file.
             fails_if!(mode & 0o1002 == 0o002, "the socket's directory has mode {mode:04o}")

@@ -4,7 +4,10 @@ use tonic::Code;
 
 use super::RuleTest::EachSocket;
 use super::Severity::{Advice, Breaks, Must};
-use super::{Rule, RuleResult, expect_no_failure, fails_if, not_tested, skip_if_call_was_aborted};
+use super::{
+    Rule, RuleResult, expect_no_failure, fails_if, not_tested, skip_if_call_was_aborted,
+    skip_without_validation,
+};
 use crate::observation::{Answers, Failure, MARKER_SECRET};
 use crate::verify::Profile::{Kubernetes, Nomad};
 
@@ -45,9 +48,7 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers write error messages to logs and events, where anybody can read them.",
         fix: "Mention only the name of the invalid field, and never print a whole request.",
         test: EachSocket(|socket| {
-            if socket.with_secret.calls.is_empty() {
-                return not_tested("the socket has no Controller service");
-            }
+            skip_without_validation(socket)?;
             expect_no_failure(socket.with_secret.failures(), |failure| {
                 failure.to_string().contains(MARKER_SECRET)
             })

@@ -31,9 +31,6 @@ pub(super) struct DriverContainer {
     /// The `unshare` process of the last start, which is the parent of the container's first
     /// process.
     unshare: Option<Child>,
-    /// Whether the last container was killed on purpose, as opposed to a driver that exited by
-    /// itself.
-    pub(super) was_killed: bool,
 }
 
 impl DriverContainer {
@@ -45,14 +42,13 @@ impl DriverContainer {
         };
         let launcher =
             Launcher::new(command, endpoint, controller.as_ref(), launch, Isolation::Container)?;
-        Ok(Some(Self { launcher, starts: 0, unshare: None, was_killed: false }))
+        Ok(Some(Self { launcher, starts: 0, unshare: None }))
     }
 
     /// Starts a new container, without waiting for the driver. The container terminates when the
     /// calling thread ends.
     pub(super) fn start(&mut self) -> io::Result<()> {
         self.starts += 1;
-        self.was_killed = false;
         let started = self.launcher.command(self.starts)?.spawn();
         let missing =
             |error| io::Error::other(format!("cannot run setpriv of util-linux: {error}"));
@@ -70,7 +66,6 @@ impl DriverContainer {
     /// process of a PID namespace kills all others, and the kernel reports its exit only after
     /// theirs.
     pub(super) fn kill(&mut self) {
-        self.was_killed = true;
         let start = Instant::now();
         while self.is_running() && start.elapsed() < KILL_TIMEOUT {
             let first = self.unshare.iter().flat_map(|unshare| child_pids(unshare.id())).next();

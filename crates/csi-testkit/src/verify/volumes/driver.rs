@@ -3,14 +3,15 @@
 //!
 //! When the user stops the run, every call and every wait fails with [`CaseError::Interrupted`], so
 //! that the current case ends quickly. Only the calls of a cleanup still work, because they delete
-//! the case's volumes.
+//! the case's volumes. The same holds after the driver has ended by itself, except that the error
+//! is [`CaseError::NotTested`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,7 @@ use super::classes::RequestSettings;
 use super::container::DriverContainer;
 use super::{Options, user_commands};
 use crate::DriverLog;
-use crate::observation::{Failure, call_once};
+use crate::observation::{FailedCall, Failure, call_once, describe_end};
 
 /// The backoff before the first retry of a call, which is the default of the sidecars'
 /// `--retry-interval-start`. The backoff doubles after each failure.
@@ -61,7 +62,13 @@ pub(super) struct TestedDriver {
     pub(super) container: Option<Mutex<DriverContainer>>,
     /// The log with the driver's output, if the driver is started with `--command`.
     pub(super) log: Option<DriverLog>,
+    /// The text that names the call at which the driver has first ended by itself.
+    pub(super) end: Arc<OnceLock<String>>,
     endpoint: Endpoint,
+    /// Whether the driver has become ready, and has neither ended nor been killed since then.
+    should_be_running: AtomicBool,
+    /// The name of the last RPC that the driver has survived.
+    last_rpc: Mutex<String>,
     /// Whether the user has stopped the run.
     is_stopped: Arc<AtomicBool>,
     /// Whether the volumes of a test case are being unmounted and deleted. The RPCs for this
@@ -76,6 +83,7 @@ impl TestedDriver {
         endpoint: Endpoint,
         options: Options,
         is_stopped: Arc<AtomicBool>,
+        end: Arc<OnceLock<String>>,
     ) -> io::Result<Self> {
         let mut driver = Self {
             container: DriverContainer::new(&endpoint, &options)?.map(Mutex::new),
@@ -87,7 +95,10 @@ impl TestedDriver {
             declared: BTreeSet::new(),
             marker_secret: Mutex::default(),
             errors: Mutex::default(),
+            end,
             endpoint,
+            should_be_running: false.into(),
+            last_rpc: Mutex::default(),
             is_stopped,
             is_cleaning_up: false.into(),
         };
@@ -208,12 +219,30 @@ impl TestedDriver {
         secrets
     }
 
-    /// Returns [`CaseError::Interrupted`] if the user has stopped the run, unless a cleanup is
-    /// running.
+    /// Fails if the user has stopped the run or the driver has ended, unless a cleanup is running.
     pub(super) fn fail_if_stopped(&self) -> CaseResult {
-        let may_continue =
-            self.is_cleaning_up.load(Ordering::SeqCst) || !self.is_stopped.load(Ordering::SeqCst);
-        if may_continue { Ok(()) } else { Err(CaseError::Interrupted) }
+        if self.is_cleaning_up.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        if self.is_stopped.load(Ordering::SeqCst) {
+            return Err(CaseError::Interrupted);
+        }
+        self.skip_if_ended()
+    }
+
+    /// Skips the test case if the driver has ended by itself. The report has one finding for that.
+    pub(super) fn skip_if_ended(&self) -> CaseResult {
+        self.end.get().map_or(Ok(()), not_tested)
+    }
+
+    /// Returns the suffix for a finding about a missing or remaining mount. With `--command`, the
+    /// run has its own mount namespace, which a helper outside the command does not share.
+    pub(super) fn mount_helper_hint(&self) -> &'static str {
+        if self.container.is_none() {
+            return "";
+        }
+        "; if a helper outside --command makes the mounts, start the driver yourself, and use \
+         --endpoint with --restart-command"
     }
 
     /// Runs the function `clean`, and lets it call the driver even if the user has stopped the run.
@@ -233,6 +262,7 @@ impl TestedDriver {
     /// Kills the driver. If the user has given a restart command, that command also starts the next
     /// process of the driver at once.
     pub(super) fn kill(&self) -> CaseResult {
+        self.should_be_running.store(false, Ordering::SeqCst);
         if let Some(command) = &self.options.restart_command {
             let restarted = user_commands::restart(command, &self.endpoint, self.options.timeout);
             return restarted.or_else(|error| {
@@ -254,6 +284,7 @@ impl TestedDriver {
         if let Some(container) = &self.container
             && !self.is_running()
         {
+            self.record_end(None);
             container.lock().start().map_err(|error| CaseError::NotTested(error.to_string()))?;
         }
         let Options { launch, retry_for, controller, timeout, .. } = &self.options;
@@ -281,19 +312,14 @@ impl TestedDriver {
                 sleep((start.elapsed() / 10).clamp(Duration::from_millis(5), FIRST_BACKOFF));
             }
         }
+        self.should_be_running.store(true, Ordering::SeqCst);
         Ok(())
     }
 
     /// Whether the driver's container is running. Always returns true if the driver is not started
     /// with `--command`.
-    pub(super) fn is_running(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.container.as_ref().is_none_or(|container| container.lock().is_running())
-    }
-
-    /// Whether this test run has killed the driver's container, and has not started a new container
-    /// yet.
-    pub(super) fn was_killed(&self) -> bool {
-        self.container.as_ref().is_some_and(|container| container.lock().was_killed)
     }
 
     /// Returns the position in the driver's log at which its next output will start.
@@ -358,7 +384,14 @@ impl TestedDriver {
     ) -> CaseResult<T> {
         self.fail_if_stopped()?;
         let name = rpc.rsplit('/').next().unwrap_or_default();
-        call_once(socket, timeout, rpc, &request).map_err(|failure| {
+        let result = call_once(socket, timeout, rpc, &request);
+        match &result {
+            Err(FailedCall { has_driver_ended: true, was_connected, .. }) => {
+                self.record_end(was_connected.then_some(name));
+            }
+            _ => name.clone_into(&mut self.last_rpc.lock()),
+        }
+        result.map_err(|FailedCall { failure, .. }| {
             let Failure::Error { code, message, .. } = failure else {
                 let text = format!("{name}: {failure}");
                 return CaseError::CallFailed {
@@ -373,6 +406,23 @@ impl TestedDriver {
             let text = format!("{name} returns {}: {message}", code_name(code));
             CaseError::CallFailed { rpc: name.to_owned(), code: Some(code), message, text }
         })
+    }
+
+    /// Records that the driver has ended during the call `rpc`, or between two calls if `rpc` is
+    /// `None`. Does nothing if the run has killed the driver, or is waiting for its start.
+    fn record_end(&self, rpc: Option<&str>) {
+        if !self.should_be_running.swap(false, Ordering::SeqCst) {
+            return;
+        }
+        let step = match rpc {
+            Some(rpc) => format!("during {rpc}"),
+            None => format!("after {}", self.last_rpc.lock()),
+        };
+        self.end.get_or_init(|| describe_end(&step));
+        // The cleanup needs a new container, and starts one only if the old one has terminated.
+        if let Some(container) = &self.container {
+            container.lock().kill();
+        }
     }
 
     /// Queries and stores the driver's name, its node, and the capabilities of all its services.

@@ -2,7 +2,7 @@
 //! time.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use csi_identity::ControllerCapability::CreateDeleteVolume;
@@ -16,6 +16,7 @@ use super::proofs::proofs;
 use super::report::Report;
 use super::resources::ResourceLedger;
 use super::rules::{self, BASIC_RULE, LEAK_RULE};
+use crate::verify::rules::aborted_call_rule;
 use crate::verify::{self, Finding, Incomplete, Notes, Problem, Row};
 
 /// The results of a test run so far. The run's thread writes them, and any thread can make a report
@@ -34,6 +35,8 @@ pub(super) struct RunJournal {
     pub(super) leaked: Vec<String>,
     /// The reason why the run could not do a check that the user has requested.
     pub(super) unchecked: Option<String>,
+    /// The text that names the call at which the driver has first ended by itself.
+    pub(super) end: Arc<OnceLock<String>>,
     options: Options,
     started: Instant,
 }
@@ -47,6 +50,7 @@ impl RunJournal {
             ledger: Arc::default(),
             leaked: Vec::new(),
             unchecked: None,
+            end: Arc::default(),
             options,
             started: Instant::now(),
         }
@@ -68,6 +72,11 @@ impl RunJournal {
             if has_failed || cases.iter().any(|case| case.is_selected) {
                 rows.push(row);
             }
+        }
+        if let Some(end) = self.end.get() {
+            let findings = [Finding::new(aborted_call_rule(), end.clone())];
+            rows.extend(Row::from_findings(&findings, ""));
+            notes.add(findings);
         }
         rows.sort_by_key(|row| row.rule.id);
         notes.incomplete = if was_stopped {

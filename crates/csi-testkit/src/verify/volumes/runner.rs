@@ -37,7 +37,8 @@ pub(super) fn run(
     let tag = format!("verify-{:08x}", fastrand::u32(..));
     let root = options.kubelet_dir.clone().unwrap_or_else(env::temp_dir).join(format!("csi-{tag}"));
     let host = HostNode::new(root, options.command.is_some())?;
-    let driver = TestedDriver::connect(endpoint.clone(), options, is_stopped)?;
+    let end = Arc::clone(&journal.lock().end);
+    let driver = TestedDriver::connect(endpoint.clone(), options, is_stopped, end)?;
     let testbed = Testbed::new(driver, host, tag, Arc::clone(&journal.lock().ledger));
     let driver = &testbed.driver;
     let name = driver.info.name.escape_debug();
@@ -126,6 +127,8 @@ fn run_case(planned: &PlannedCase, search: &mut LeakSearch) -> CaseRecord {
         // out which case has leaked.
         let _ = search.update();
     }
+    // Without a driver, neither a failure nor a success says anything about the rule.
+    let result = driver.skip_if_ended().and(result);
     let mut record = CaseRecord {
         rule: &check.rule,
         case,

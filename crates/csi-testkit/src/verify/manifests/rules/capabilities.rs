@@ -12,7 +12,8 @@ use csi_manifests::recognition::{Implementation, Job};
 
 const NEEDS_DRIVER: &str =
     "needs --endpoint or --command, to compare the manifests with the driver";
-const NEEDS_CONTROLLER: &str = "needs --controller-endpoint, to know the Controller's capabilities";
+const NEEDS_CONTROLLER: &str =
+    "needs --role controller or --controller-endpoint, to know the Controller's capabilities";
 
 pub(super) static RULES: &[ManifestCheck] = checks![
     "--manifests",
@@ -146,8 +147,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                     ),
                     (Some(false), ..) | (Some(true), Some(_), Some(_)) => findings.pass(),
                     _ => findings.not_tested(
-                        "needs the result of NodeGetInfo, and the version and flags of the \
-                         provisioner",
+                        "needs the result of NodeGetInfo (--role node), and the version and flags \
+                         of the provisioner",
                     ),
                 }
             }

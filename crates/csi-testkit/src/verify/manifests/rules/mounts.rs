@@ -81,8 +81,8 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                             );
                         }
                         None => findings.not_tested(
-                            "needs --endpoint or --command, to know whether the driver stages \
-                             volumes",
+                            "needs --command, or --endpoint with --role node, to know whether the \
+                             driver stages volumes",
                         ),
                     },
                     _ => {}

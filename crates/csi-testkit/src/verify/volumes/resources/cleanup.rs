@@ -17,8 +17,7 @@ impl Testbed {
         let mut resources: Vec<_> =
             entries.rev().map(|entry| StorageResource { testbed: self, entry }).collect();
         self.driver.during_cleanup(|| {
-            let mut result = self.expect_running();
-            result = result.and(self.driver.start());
+            let mut result = self.driver.start();
             for resource in &resources {
                 result = result.and(resource.unmount());
             }
@@ -52,19 +51,13 @@ impl Testbed {
         })
     }
 
-    /// Fails if the driver has exited by itself.
-    fn expect_running(&self) -> CaseResult {
-        // If the user stops the run during a restart, the driver was killed and not started again.
-        ensure!(self.driver.is_running() || self.driver.was_killed(), "the driver has exited");
-        Ok(())
-    }
-
     /// Fails if a mount is left in the test run's directory.
     fn expect_no_mounts(&self) -> CaseResult {
         let mounts = self.host.mounts(&self.host.root);
         let Some(first) = mounts.first() else { return Ok(()) };
         let path = first.strip_prefix(&self.host.root).unwrap_or(first).display();
-        Err(CaseError::failed(format!("a mount is left at {path}")))
+        let hint = self.driver.mount_helper_hint();
+        Err(CaseError::failed(format!("a mount is left at {path}{hint}")))
     }
 }
 

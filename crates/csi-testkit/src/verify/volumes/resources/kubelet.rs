@@ -53,16 +53,17 @@ impl StorageResource<'_> {
         if !state().published_pods.contains(&pod) {
             driver.with_retries(|| self.publish(pod, is_read_only))?;
         }
+        let hint = driver.mount_helper_hint();
         if self.entry.spec.is_block {
             ensure!(
                 is_device(&target),
-                "NodePublishVolume returns OK, but the target is not a device"
+                "NodePublishVolume returns OK, but the target is not a device{hint}"
             );
         } else if !self.entry.spec.is_inline {
             let is_mounted = !self.testbed.host.mounts(&target).is_empty();
             ensure!(
                 is_mounted,
-                "NodePublishVolume returns OK, but the node sees no mount at the target"
+                "NodePublishVolume returns OK, but the node sees no mount at the target{hint}"
             );
         }
         if self.entry.spec.is_inline { Ok(()) } else { self.expect_own_volume(&target) }
@@ -294,7 +295,8 @@ impl StorageResource<'_> {
     /// Fails if something is still mounted at `path` after `rpc` has returned OK.
     fn expect_no_mount(&self, path: &Path, rpc: &str) -> CaseResult {
         if !self.testbed.host.mounts(path).is_empty() {
-            return Err(CaseError::wrong_response(rpc, "OK, but leaves a mount"));
+            let hint = self.testbed.driver.mount_helper_hint();
+            return Err(CaseError::wrong_response(rpc, &format!("OK, but leaves a mount{hint}")));
         }
         Ok(())
     }

@@ -1,0 +1,36 @@
+//! Defines `--role` of `verify` and `explain`, and the line about the services that they leave out.
+
+use clap::ValueEnum;
+use csi_testkit::Role;
+
+/// The values of `--role`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum RoleArg {
+    Node,
+    Controller,
+}
+
+/// Returns the role of the socket at `--endpoint`. `has_whole_driver` says whether another flag
+/// permits calls of all services.
+pub(crate) fn resolve(flag: Option<RoleArg>, has_whole_driver: bool) -> Role {
+    match flag {
+        Some(RoleArg::Node) => Role::Node,
+        Some(RoleArg::Controller) => Role::Controller,
+        None if has_whole_driver => Role::Both,
+        None => Role::Unknown,
+    }
+}
+
+/// Returns the last line of a report, which names the services that were not called with this role,
+/// and the flags that test them.
+pub(crate) fn uncalled_services(role: Role) -> Option<&'static str> {
+    Some(match role {
+        Role::Unknown => {
+            "Not tested: the Node and Controller services. Add --role node, --role controller or \
+             --one-socket."
+        }
+        Role::Node => "Not tested: the Controller service. Use --role controller on its socket.",
+        Role::Controller => "Not tested: the Node service. Use --role node on its socket.",
+        Role::Both => return None,
+    })
+}
