@@ -85,6 +85,7 @@ def start(node: str) -> "list[subprocess.Popen[str]]":
     folder.mkdir()
     endpoint = f"--endpoint=unix://{folder}/csi.sock"
     driver = [endpoint, f"--name={DRIVER}", f"--node-id={node}", f"--data-dir={folder}/data", "--keep-free=0"]
+    driver.append("--allow-unsafe-filesystem")
     # On a shared disk, each volume would change the capacity of all nodes.
     (folder / "data").mkdir()
     cluster.shell(f"mount -t tmpfs -o size=1G tmpfs {folder}/data")

@@ -100,6 +100,7 @@ def test_capacity_is_published_or_the_log_names_the_needed_version(start_control
     socket = cluster.KUBELET / "plugins/capacity/csi.sock"
     socket.parent.mkdir(parents=True)
     flags = [f"--endpoint=unix://{socket}", f"--name={NAME}", f"--node-id={NODE}", f"--data-dir={DATA}"]
+    flags.append("--allow-unsafe-filesystem")
     flags += ["--keep-free=0", "--register", f"--plugin-registration-path={cluster.KUBELET}/plugins_registry"]
     afterwards.callback(cluster.terminate, cluster.run(BUILT / "csi-driver-loop", *flags))
     until("the kubelet knows the driver", lambda: is_registered(NAME), 30)

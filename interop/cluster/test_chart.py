@@ -52,7 +52,7 @@ MIRRORED = "--set=images.driver=mirror.example.org/csi-driver-loop:v0.1.0"
 UNSET = "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"
 NEWER_KEYS = ["pools", "storageClasses", "monitoring", "imagePullSecrets", "resources", "sidecarResources", "labels"]
 NEWER_KEYS += ["annotations", "podLabels", "podAnnotations", "priorityClassName", "storageClass.pool"]
-NEWER_KEYS += ["followHostMounts"]
+NEWER_KEYS += ["followHostMounts", "allowUnsafeFilesystem"]
 NEWER_KEYS += [f"{name}.{key}" for name in ("storageClass", "snapshotClass") for key in ("labels", "annotations")]
 NEWER_KEYS += ["storageClass.mountOptions", "storageClass.allowedTopologies"]
 # The directories of pools, and what the driver mounts for them
@@ -85,6 +85,12 @@ def test_identity_is_not_published(option):
     manifest = template(option)
     assert not any(it in manifest for it in ("--publish-identity", "--gate-on-readiness"))
     assert not re.search(r"\[csinodes\]\s+verbs: .*patch", manifest)
+
+
+def test_unsafe_filesystems_are_allowed_only_by_the_value_and_only_for_images_that_know_the_flag():
+    flag, value = "--allow-unsafe-filesystem", "--set=allowUnsafeFilesystem=true"
+    assert flag in template(value)
+    assert flag not in template() + template(value, MIRRORED)
 
 
 def test_scheduling_field_only_where_kubernetes_knows_it():

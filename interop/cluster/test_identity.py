@@ -80,7 +80,8 @@ class LoopDriver:
         self.device.with_name("away").rename(self.device)
 
     def upgrade(self, value: str) -> None:
-        cluster.helm("upgrade", "loop", loop.CHART, "--namespace=kube-system", f"--set=keepFree=0,{value}")
+        values = f"--set=keepFree=0,allowUnsafeFilesystem=true,{value}"
+        cluster.helm("upgrade", "loop", loop.CHART, "--namespace=kube-system", values)
 
 
 Driver = GoDriver | LoopDriver

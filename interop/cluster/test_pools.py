@@ -6,11 +6,11 @@ import time
 
 import pytest
 
-from harness import cluster, leftovers, pages, status
+from harness import cluster, leftovers, loop, pages, status
 from harness.cluster import NODE, WORK, api, kubectl, shell
 from harness.machines import MACHINES
 from harness.nodes import check, create, join, until, wait_on, write
-from harness.objects import CSINODES, PODS, get, wait_for_event
+from harness.objects import CSINODES, PODS, events_about, get, wait_for_event
 from harness.pools import PARENT, Disk, add_pools, wait_for_room
 from harness.processes import Failure
 from harness.workloads import CLONE, RESTORE, execute, take_snapshot
@@ -94,6 +94,35 @@ def test_claims_get_the_right_disks_and_a_fault_stops_one_pool():
     assert not list(PARENT.glob("*/*")), "the first node has written to a mount point"
 
 
+def test_a_pvc_on_an_overlay_waits_with_an_event_whose_advice_works():
+    upgrade("--reuse-values", "--set=allowUnsafeFilesystem=null")
+    layers = ",".join(f"{layer}dir={layer}" for layer in ("lower", "upper", "work"))
+    shell(f"mkdir /run/layers; cd /run/layers; mkdir lower upper work; mount -t overlay -o {layers} top {PARENT}/fast")
+    until("the pool is refused", lambda: "on an overlay" in kubectl("logs --namespace=kube-system daemonset/loop"))
+    create("data", NODE, "fast")
+    wait_for_event("data", f"{PARENT}/fast is on an overlay filesystem, which can lose all volumes")
+    [message] = {it["message"] for it in events_about("data") if "overlay" in it["message"]}
+    print(message)
+    assert "XFS or ext4 disk" in message and get("data")["status"]["phase"] == "Pending"
+    assert status.status().returncode == 0
+    [advice] = re.findall("`helm upgrade RELEASE CHART (.*?)`", message)
+    upgrade(*advice.split())
+    wait_on(NODE, "data")
+    check("data", write("data"))
+
+
+def test_the_scheduler_prefers_a_node_whose_pool_is_on_a_disk():
+    upgrade("--reuse-values", "--set=allowUnsafeFilesystem=false")
+    join()
+    shell(f"mount -t tmpfs tmpfs {PARENT}/fast")
+    Disk("fast").mount(SECOND.name, "fast")
+    until("the pool is refused", lambda: (PARENT / "fast/generation").exists())
+    wait_for_room("fast", SECOND.name)
+    create("data", NODE, "fast")
+    wait_on(SECOND.name, "data")
+    assert not [it for it in events_about("data") if it["reason"] == "ProvisioningFailed"]
+
+
 def test_the_script_from_the_drivers_image_replaces_a_disk_and_restores_an_image():
     page, home = pages.ROOT / "docs/guides/loop-disks.md", WORK / "operator"
     home.mkdir()
@@ -172,6 +201,11 @@ def test_the_kubelet_shows_the_health_of_volumes_and_disks():
     wait_on(NODE, "stopped", "orphan")
     until("the fault is gone", lambda: "Pool" not in storage_health())
     assert execute("stopped-0", "echo a > /data/a; cat /data/a") == "a\n"
+
+
+def upgrade(*options):
+    """Runs `helm upgrade` without the values that other tests need."""
+    cluster.helm("upgrade", "loop", loop.CHART, "--namespace=kube-system", "--wait", "--timeout=120s", *options)
 
 
 def health_of(name):

@@ -257,6 +257,55 @@ def test_a_disk_of_a_running_node_moves_with_all_data_although_its_first_step_is
     assert [execute(pod, "cat /data/file").strip() for pod in replicas] == replicas
 
 
+def test_an_outdated_copy_does_not_move_and_a_current_copy_does():
+    add_pools()
+    join()
+    disk = Disk("real").mount(SECOND.name, "fast")
+    wait_for_room("fast", SECOND.name)
+    create("data", SECOND.name, "fast")
+
+    def write_and_stop():
+        kubectl("scale statefulset data --replicas=1")
+        wait_on(SECOND.name, "data")
+        checksum = write("data")
+        kubectl("scale statefulset data --replicas=0")
+        until("the volume is unstaged", lambda: " yes " not in list_images(SECOND.name))
+        return checksum
+
+    def unpack(day, options=""):
+        new, at = Disk(day), WORK / day
+        shell(f"mount --mkdir -o loop {new.image} {at}; tar {options} -xf {at}.tar -C {at}; umount {at}")
+        return new
+
+    write_and_stop()
+    disk.shell(f"tar --sparse -cf {WORK}/monday.tar -C {disk.dir} .")
+    tuesday = write_and_stop()
+    disk.shell(f"tar --sparse -cf {WORK}/tuesday.tar -C {disk.dir} .; umount --lazy {disk.dir}")
+    restart_driver(SECOND.name)
+    # Without modification times, and after new volumes, the copy looks newer than the disk.
+    copy = unpack("monday", "--touch").mount(THIRD.name, "fast")
+    wait_for_room("fast", THIRD.name)
+    for name in ("first", "second"):
+        create(name, THIRD.name, "fast")
+    wait_on(THIRD.name, "first", "second")
+    kubectl("delete statefulset,pvc first second")
+    until("the new volumes are deleted", lambda: len(api(VOLUMES)["items"]) == 1)
+
+    before, move = volume_of("data"), f"move-volumes --from {SECOND.name} --yes"
+    assert "is an old copy: expected generation" in run(move, code=1)
+    assert volume_of("data") == before and not backups()
+    assert len(missing_disks(SECOND.name)) == 1
+
+    copy.shell(f"umount --lazy {copy.dir}")
+    unpack("tuesday").mount(THIRD.name, "fast")
+    kubectl(f"exec -n kube-system {driver_pod(THIRD.name)} -- csi-driver-loop confirm-disk fast --yes")
+    run(move)
+    assert not missing_disks(SECOND.name)
+    kubectl("scale statefulset data --replicas=1")
+    wait_on(THIRD.name, "data")
+    check("data", tuesday)
+
+
 def test_a_lost_disk_takes_only_its_own_volumes():
     add_pools()
     dying = Disk("dying").mount(NODE, "fast")
@@ -353,9 +402,16 @@ def snapshot(name):
     kubectl(f"wait --for=jsonpath={{.status.readyToUse}}=true volumesnapshot/{name} --timeout=60s")
 
 
-def list_images(node, options=""):
-    pod = kubectl(f"get pod -n kube-system -l app=loop --field-selector=spec.nodeName={node} -o name").strip()
-    return kubectl(f"exec -n kube-system {pod} -- csi-driver-loop list {options}")
+def driver_pod(node):
+    return kubectl(f"get pod -n kube-system -l app=loop --field-selector=spec.nodeName={node} -o name").strip()
+
+
+def list_images(node, options="", check=True):
+    return kubectl(f"exec -n kube-system {driver_pod(node)} -- csi-driver-loop list {options}", check)
+
+
+def missing_disks(node):
+    return json.loads(list_images(node, "--output=json", check=False))["missing_disks"]
 
 
 def grow_pvc(name, size, pod):

@@ -7,7 +7,7 @@ import pytest
 from harness import cluster, leftovers, loop
 from harness.build import RELEASES
 from harness.cluster import kubectl, until
-from harness.loop import OPTIONS
+from harness.loop import RELEASE_OPTIONS
 from harness.objects import capacities, volume_of, wait_for_event
 from harness.processes import BUILT
 from harness.workloads import COUNT, RESTORE, create, execute, grow, numbers, start_pod, take_snapshot, wait_until_ready
@@ -93,7 +93,8 @@ def install(release: str) -> None:
     loop.uninstall()
     # As the README of each release says
     loop.distribute_snapshots(True)
-    cluster.helm("install", "loop", released, "--namespace=kube-system", f"--set=images.driver={driver}", *OPTIONS)
+    options = ["--namespace=kube-system", f"--set=images.driver={driver}", *RELEASE_OPTIONS]
+    cluster.helm("install", "loop", released, *options)
 
 
 def use(name: str, size: str) -> None:

@@ -40,6 +40,8 @@ class Host:
         self.version = Version.under_test()
         # Further chart values, in the format of `helm --set`
         self.values: list[str] = []
+        # Many tests have pools on Btrfs.
+        self.allows_unsafe_filesystems = True
         self.client = Client(PLUGIN / "csi.sock", KUBELET)
         self.process: subprocess.Popen[bytes] | None = None
         # A random string that identifies this node's volumes. It is part of each volume's name and image file name. The
@@ -122,6 +124,10 @@ class Host:
         """Starts the driver, and returns whether it responds to GetPluginInfo in time."""
         values = [f"kubeletDir={KUBELET}", f"dataDir={ROOT / self.pools['default']}", *self.values]
         values += [f"pools.{name}={ROOT / path}" for name, path in self.pools.items() if name != "default"]
+        # The charts of earlier releases refuse the value, and their drivers accept any filesystem.
+        has_value = "allowUnsafeFilesystem" in (self.version.chart / "values.yaml").read_text()
+        if self.allows_unsafe_filesystems and has_value:
+            values.append("allowUnsafeFilesystem=true")
         with suppress(OSError):
             (KUBELET / "plugins_registry").mkdir(parents=True, exist_ok=True)
         self.process = container.start(self.version, ",".join(values), self.log, wrapper)

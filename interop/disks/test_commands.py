@@ -23,6 +23,38 @@ def disk_id(disk):
     return (disk.path / "disk-id").read_text().strip()
 
 
+def listing(node):
+    return json.loads(node.command("list", "--output=json").stdout)
+
+
+def test_list_keeps_showing_the_generation_with_which_a_disk_has_come_from_another_node(node, disk):
+    node.create("slow")
+    node.stop()
+    file = disk.path / "generation"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"node": "node-2", "number": 50}))
+    node.start()
+    node.wait_until_all_are_ready()
+    # Otherwise, node-2 would not count the disk's next arrival.
+    assert json.loads(file.read_text())["node"] == "node-1"
+    node.write(node.create("slow"), "text")
+    node.restart()
+    assert [image["arrived_with"]["number"] for image in listing(node)["images"]] == [50, 50]
+
+
+def test_list_shows_what_the_node_knows_about_removed_images_and_those_of_a_missing_disk(node, disk):
+    removed, unmounted, _ = node.create(), node.create("slow"), node.create()
+    node.shell(f"rm var/lib/loop/volumes/{removed.name}.*")
+    node.unmount("mnt/slow")
+    node.wait_for("slow", "missing")
+    found = {image["name"]: image for image in listing(node)["absent_images"]}
+    assert {name: image["missing_disk"] for name, image in found.items()} == {
+        removed.name: None,
+        unmounted.name: disk_id(disk),
+    }
+    assert found[removed.name]["generation"] is None
+    assert found[unmounted.name]["generation"]["number"] == json.loads((disk.path / "generation").read_text())["number"]
+
+
 def test_list_names_a_missing_disk_above_empty_pool_directories(node):
     node.pools = {"default": "mnt/ssd", "slow": "mnt/slow"}
     # Start the driver before the disk is mounted, so that it creates empty pool directories on the node's root disk.

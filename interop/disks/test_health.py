@@ -1,6 +1,5 @@
 """Tests that the driver detects failed disks, sends no I/O to idle disks, and hides images from other users."""
 
-import re
 import subprocess
 import time
 
@@ -94,18 +93,6 @@ def test_other_users_of_the_node_cannot_read_images(node, is_old_pool):
         node.start()
         node.wait_for("default", "ready")
     assert readable() == []
-
-
-def test_each_btrfs_pool_gets_one_warning_and_stays_ready(node):
-    for pool, fs in {"default": "btrfs", "second": "btrfs", "third": "xfs"}.items():
-        node.pools[pool] = f"mnt/{pool}"
-        node.add_disk(f"mnt/{pool}", fs)
-    node.start()
-    node.wait_until_all_are_ready()
-    for pool in node.pools:
-        assert node.read(node.write(node.create(pool), "text")) == "text"
-    warned = re.findall(r'WARN.*can lose data in a Btrfs pool.*pool="?(\w+)', node.log.read_text())
-    assert sorted(warned) == ["default", "second"]
 
 
 def test_an_ordinary_start_is_ready_before_its_first_check_has_run(node):

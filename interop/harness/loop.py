@@ -13,7 +13,9 @@ NAME = "loop.csi.internal"
 OLDEST_KUBERNETES = "1.24"
 CHART = INTEROP.parent / "deploy/charts/csi-driver-loop"
 # The machine's disk may have less space than volumes should leave free.
-OPTIONS = ["--set=keepFree=0", "--wait", "--timeout=60s"]
+RELEASE_OPTIONS = ["--set=keepFree=0", "--wait", "--timeout=60s"]
+# The additional nodes have their default pools on tmpfs. The charts of earlier releases lack the value.
+OPTIONS = ["--set=allowUnsafeFilesystem=true", *RELEASE_OPTIONS]
 WITH_SNAPSHOTS = "--api-versions=snapshot.storage.k8s.io/v1"
 DISTRIBUTED = " --enable-distributed-snapshotting"
 # Root cannot grow a mounted ext4 on every machine that runs tests.

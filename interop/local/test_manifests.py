@@ -256,7 +256,8 @@ def test_the_ci_job_of_the_guide_writes_a_report(ours, render, folder):
     (folder / "tools/bin").mkdir(parents=True)
     (folder / "tools/bin/csi-identity").symlink_to(ours)
     driver = cargo("csi-driver-loop", "csi-driver-loop")
-    (folder / "my-driver").write_text(f'#!/bin/sh\nexec {driver} --data-dir={folder}/data --keep-free=0 "$@"\n')
+    flags = f"--data-dir={folder}/data --keep-free=0 --allow-unsafe-filesystem"
+    (folder / "my-driver").write_text(f'#!/bin/sh\nexec {driver} {flags} "$@"\n')
     (folder / "my-driver").chmod(0o755)
     (folder / "manifests.yaml").write_text(render("keepFree=20"))
     subprocess.run(["bash", "-ec", 'sudo() { "$@"; }\n' + step], cwd=folder, check=True)

@@ -58,8 +58,8 @@ def test_sanity_of_loop_driver(program, driver, folder, page):
     socket, report = folder / "csi.sock", folder / "report.json"
     # Growing a mounted ext4 needs a capability that root does not always have.
     options = ["--endpoint", socket, "--data-dir", folder / "data", "--node-id", "node-1", "--fs-type", "xfs"]
-    # The machine's disk may be nearly full.
-    with running(driver, *options, "--keep-free", "0"):
+    # The machine's disk may be nearly full, and have any filesystem.
+    with running(driver, *options, "--keep-free", "0", "--allow-unsafe-filesystem"):
         sizes = [f"--csi.testvolumesize={400 << 20}", f"--csi.testvolumeexpandsize={500 << 20}"]
         sanity(program, socket, *sizes, f"--ginkgo.json-report={report}")
     counts = {("all others", ""): 0}

@@ -101,7 +101,8 @@ def tutorial():
 
 
 def loop_driver(programs, folder):
-    return f"{programs}/csi-driver-loop --node-id=node-1 --data-dir={folder}/data --keep-free=0"
+    flags = f"--node-id=node-1 --data-dir={folder}/data --keep-free=0 --allow-unsafe-filesystem"
+    return f"{programs}/csi-driver-loop {flags}"
 
 
 def storage_class(folder, driver, fs_type):

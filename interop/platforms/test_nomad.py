@@ -235,7 +235,8 @@ def volume_mounts():
 
 def test_volumes_and_snapshots():
     VOLUMES.mkdir()
-    run_plugin("loop", "monolith", os.environ["LOOP_DRIVER"], f"--data-dir={VOLUMES}", "--keep-free=0")
+    flags = [f"--data-dir={VOLUMES}", "--keep-free=0", "--allow-unsafe-filesystem"]
+    run_plugin("loop", "monolith", os.environ["LOOP_DRIVER"], *flags)
     until("the plugin is healthy", lambda: healthy("loop") and healthy("loop", "Controllers"), 60)
     assert api("plugin/csi/loop")["Provider"] == "loop.csi.internal"
 

@@ -179,8 +179,15 @@ impl Capacity for Driver {
                 let pool = self.pools.pool_for_new_volume(parameters.pool_name());
                 vec![pool.map_err(Status::not_found)?]
             }
-            None => self.pools.all().filter_map(|pool| pool.writable_pool().ok()).collect(),
+            None => {
+                let writable = self.pools.all().filter_map(|pool| pool.writable_pool().ok());
+                writable.filter(|pool| pool.check_filesystem_is_allowed().is_ok()).collect()
+            }
         };
+        if pools.is_empty() {
+            // A waiting PVC gets this message, because CreateVolume is never called for it.
+            self.pools.pool_for_new_volume(DEFAULT_POOL).map_err(Status::not_found)?;
+        }
         let mut free = 0;
         let mut largest_volume = 0;
         for pool in pools {

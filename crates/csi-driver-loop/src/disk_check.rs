@@ -23,6 +23,7 @@
 //! | `records.rs` | stores the node's disk records |
 //! | `observation.rs` | reads both sources, and the node's mounts |
 //! | `verdict.rs` | decides, without I/O, whether a pool may use its directory |
+//! | `moved_copy.rs` | decides, without I/O, whether a copy on another node is outdated |
 //! | `inspector.rs` | makes the same observation for commands that run next to the driver |
 //! | `commands.rs` | implements `confirm-disk` and `forget-disk` |
 //! | `probe.rs` | detects a failed disk, but lets an idle disk spin down |
@@ -30,6 +31,7 @@
 pub(crate) mod commands;
 pub(crate) mod generation;
 pub(crate) mod inspector;
+pub(crate) mod moved_copy;
 pub(crate) mod observation;
 pub(crate) mod probe;
 pub(crate) mod records;

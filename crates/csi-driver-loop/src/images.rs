@@ -159,6 +159,14 @@ impl ImageState {
     pub(crate) fn may_lack_writes(self) -> bool {
         matches!(self, Self::Attached | Self::Unconfirmed)
     }
+
+    /// Returns whether an image in this state may have newer data than a copy of it. `copy` is
+    /// `None` if the copy is damaged.
+    pub(crate) fn may_be_newer_than(self, copy: Option<SizeAndTime>) -> bool {
+        let Self::Idle(size, modified) = self else { return self.may_lack_writes() };
+        // A file that is still being copied has a new modification time, but is too short.
+        copy.is_some_and(|copy| copy.size < size || copy.modified < modified)
+    }
 }
 
 impl ImageKind {

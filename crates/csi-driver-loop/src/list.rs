@@ -3,7 +3,7 @@
 //!
 //! The recovery commands parse the JSON output, so its fields must not change.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -17,6 +17,7 @@ use serde::Serialize;
 use tonic::Status;
 
 use crate::disk_check::inspector::{COMMAND_TIMEOUT, DiskInspector, DriverArgs};
+use crate::disk_check::moved_copy::{AbsentImage, MovedGeneration};
 use crate::disk_check::observation::DiskObservation;
 use crate::disk_check::probe::check_disk_is_readable;
 use crate::disk_check::records::KnownDisk;
@@ -89,6 +90,10 @@ struct ImageRow {
     mount_options: Option<Vec<String>>,
     /// The creation time of the image in seconds since 1970, or `None` if the image is damaged.
     created: Option<u64>,
+    /// The modification time of the image file, in seconds since 1970.
+    modified: i64,
+    /// The change counter with which the image's disk has arrived on this node, if it had one.
+    arrived_with: Option<MovedGeneration>,
     /// The ID of the volume or snapshot that the image was copied from.
     source: Option<String>,
     /// Whether the cluster has a PV or VolumeSnapshotContent with the image's ID, or `None` if the
@@ -127,6 +132,7 @@ struct Listing {
     problems: Vec<String>,
     node: String,
     missing_disks: Vec<MissingDisk>,
+    absent_images: Vec<AbsentImage>,
     /// The names of the pools that could not be read, and that may have more images than listed.
     unreadable_pools: Vec<String>,
 }
@@ -214,7 +220,8 @@ impl Listing {
         lists_all_pools: bool,
     ) -> Self {
         let mut listing = Self { node, ..Self::default() };
-        let mut missing_disks = if lists_all_pools { inspector.records.all() } else { Vec::new() };
+        let known_disks = if lists_all_pools { inspector.records.all() } else { Vec::new() };
+        let mut missing_disks = known_disks.clone();
         missing_disks.retain(|disk| disk.record.has_images);
         let mut refusals_by_dir = HashMap::new();
         for pool in pools {
@@ -264,7 +271,37 @@ impl Listing {
             };
             listing.missing_disks.push(MissingDisk::new(disk, reason, &listing.node));
         }
+        listing.absent_images = listing.find_absent_images(&known_disks);
         listing
+    }
+
+    /// Returns the images that the node has recorded for its disks, but that are not listed.
+    fn find_absent_images(&self, known_disks: &[KnownDisk]) -> Vec<AbsentImage> {
+        let listed = HashSet::<_>::from_iter(self.images.iter().map(ImageName::from_row));
+        let mut absent_images = Vec::new();
+        for KnownDisk { id, record } in known_disks {
+            let is_missing = self.missing_disks.iter().any(|disk| disk.id == *id);
+            // The counter of a disk that has stayed says nothing about an image that has left it.
+            let generation_file = if is_missing { record.generation_file } else { None };
+            for (key, state) in record.all_images() {
+                let Some((kind, name)) = ImageKind::parse_record_key(key) else { continue };
+                if listed.contains(&ImageName::from_id(kind == ImageKind::Snapshot, name)) {
+                    continue;
+                }
+                absent_images.push(AbsentImage {
+                    name: name.to_owned(),
+                    pool: record.pool.clone(),
+                    missing_disk: is_missing.then(|| id.clone()),
+                    generation: generation_file.map(|file| MovedGeneration {
+                        disk: id.clone(),
+                        number: record.generation,
+                        file,
+                    }),
+                    state: *state,
+                });
+            }
+        }
+        absent_images
     }
 }
 
@@ -322,7 +359,7 @@ impl PoolContents {
         let mut rows = Vec::new();
         for kind in ImageKind::ALL {
             if let Some(images) = ImageDir::open(host, &dir, kind, node)? {
-                rows.extend(read_rows(&images, kind, &observed.pool.name, node)?);
+                rows.extend(read_rows(&images, kind, &observed, node)?);
             }
         }
         Ok(Self::Images { disk_id: observed.disk_id, rows })
@@ -344,9 +381,13 @@ impl ImageName {
 fn read_rows(
     images: &ImageDir,
     kind: ImageKind,
-    pool: &str,
+    observed: &DiskObservation,
     node: &str,
 ) -> Result<Vec<ImageRow>, Status> {
+    let arrived_with = observed.generation.as_ref().and_then(|generation| {
+        let number = generation.number_on_arrival(node)?;
+        Some(MovedGeneration { disk: generation.disk.clone(), number, file: generation.file })
+    });
     let devices = AttachedDevices::read();
     let kind = if kind == ImageKind::Volume { "volume" } else { "snapshot" };
     let mut rows = Vec::new();
@@ -358,7 +399,7 @@ fn read_rows(
         let created = metadata.created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         rows.push(ImageRow {
             id: ImageId { disk: metadata.disk.as_deref(), name: &entry.name }.to_csi_id(node),
-            pool: pool.to_owned(),
+            pool: observed.pool.name.clone(),
             kind,
             file: path.to_string(),
             size: entry.size,
@@ -370,6 +411,8 @@ fn read_rows(
             single_pod: metadata.single_pod,
             mount_options: metadata.mount_options,
             created: created.map(|since_epoch| since_epoch.as_secs()),
+            modified: entry.modified.seconds,
+            arrived_with: arrived_with.clone(),
             source: metadata.source.map(|source| source.id().to_owned()),
             known: None,
             object: None,

@@ -135,6 +135,9 @@ struct Args {
     /// Keep this percentage of a disk free if the kubelet uses the same disk
     #[arg(long, value_name = "PERCENT", default_value = "20", value_parser = clap::value_parser!(u8).range(..=100))]
     keep_free: u8,
+    /// Allow new volumes, snapshots and expansions on Btrfs, tmpfs, ramfs and overlays, which can lose data
+    #[arg(long)]
+    allow_unsafe_filesystem: bool,
     /// Use this filesystem for volumes whose StorageClass does not specify a filesystem
     #[arg(long, value_name = "TYPE", default_value = "ext4")]
     fs_type: FsType,
@@ -210,6 +213,7 @@ async fn serve(mut args: Args) -> anyhow::Result<()> {
         records,
         ledgers: Ledgers::default(),
         keep_free: args.keep_free,
+        allows_unsafe_filesystem: args.allow_unsafe_filesystem,
     };
     let pools = PoolSet::start(args.data_dir, args.pool, context)?;
     if !startup::wait_for_pools(&pools, &args.name, options).await? {

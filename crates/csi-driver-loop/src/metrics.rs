@@ -40,7 +40,10 @@ const POOL_GAUGES: [Gauge<PoolStatus>; 9] = [
     Gauge {
         name: "available_bytes",
         help: "Free space for new volumes",
-        read: |pool| Some(pool.free_space?.capacity()),
+        read: |pool| {
+            let is_allowed = pool.open_pool.as_ref()?.check_filesystem_is_allowed().is_ok();
+            Some(if is_allowed { pool.free_space?.capacity() } else { 0 })
+        },
     },
     Gauge {
         name: "keep_free_bytes",

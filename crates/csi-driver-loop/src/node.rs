@@ -64,8 +64,10 @@ impl Storage for Driver {
             let (_, device_file) = pool.attach(&image, settings)?;
             device_file.into()
         };
-        // A thick volume gets the warning too, because it can get a snapshot while it is mounted.
-        if image.metadata.fs == Some(FsType::Ext4) && kernel_can_discard_journal() {
+        if image.metadata.fs == Some(FsType::Ext4)
+            && kernel_can_discard_journal()
+            && !pool.is_fully_allocated(&image.name)
+        {
             tracing::warn!(
                 volume = volume.id,
                 "before Linux 5.14, ext4 can lose synced files when writes fail, as on a full disk \

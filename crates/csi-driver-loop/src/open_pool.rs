@@ -33,6 +33,7 @@
 //! | `thick.rs` | keeps all blocks of attached thick volumes allocated |
 //! | `external_restore.rs` | detects an image that a backup tool is still writing |
 //! | `spare_space.rs` | sets space aside so that a full pool with thin volumes can be repaired |
+//! | `unsafe_filesystem.rs` | recognizes the filesystems that can lose volumes |
 //! | `usage.rs` | sums up the disk usage for the metrics |
 
 mod commit;
@@ -44,6 +45,7 @@ mod freeze;
 pub(crate) mod index;
 mod spare_space;
 mod thick;
+mod unsafe_filesystem;
 pub(crate) mod usage;
 
 use std::fs::File;
@@ -83,6 +85,7 @@ pub(crate) struct PoolContext {
     /// The percentage of a filesystem that volumes must leave free if the kubelet stores its own
     /// data on the same filesystem.
     pub(crate) keep_free: u8,
+    pub(crate) allows_unsafe_filesystem: bool,
 }
 
 /// A pool that is ready for CSI calls: the driver has checked that the expected disk is mounted,
@@ -95,6 +98,9 @@ pub(crate) struct OpenPool {
     pub(crate) index: ImageIndex,
     pub(crate) space: PoolSpace,
     pub(crate) identity: DiskIdentity,
+    /// The message with which the pool refuses new volumes, snapshots and expansions because of its
+    /// filesystem, or `None` if the pool accepts them.
+    filesystem_refusal: Option<String>,
     context: Arc<PoolContext>,
     freezer: Freezer,
     thick_volumes: ThickVolumes,
@@ -135,7 +141,8 @@ impl FoundImage {
         {
             return Err(Status::failed_precondition(format!(
                 "{path} is incomplete: expected {expected} bytes, got {size}; restore the image again, \
-                 or run `truncate --size='>{expected}' {path}` if it is a backup from before an expansion"
+                 or run `truncate --size='>{expected}' {}` if it is a backup from before an expansion",
+                path.quoted()
             )));
         }
         external_restore::wait_until_restored(&self)?;
@@ -170,6 +177,12 @@ impl OpenPool {
             fs_type if may_have_reflinks(fs_type) => CopyOnWrite::WhileShared,
             _ => CopyOnWrite::Never,
         };
+        let filesystem_refusal = if context.allows_unsafe_filesystem {
+            None
+        } else {
+            let dirs = [&dir, &image_dirs[0].dir, &image_dirs[1].dir];
+            unsafe_filesystem::refusal(&observed.pool.name, dirs, mount)?
+        };
         let index = ImageIndex::new(image_dirs, copy_on_write);
         let PoolContext { ledgers, socket_dir, keep_free, .. } = &**context;
         let pool = Self {
@@ -182,6 +195,7 @@ impl OpenPool {
             name: observed.pool.name.clone(),
             context: Arc::clone(context),
             _lock: lock,
+            filesystem_refusal,
             index,
             dir,
         };
@@ -203,14 +217,20 @@ impl OpenPool {
         pool.make_images_private();
         pool.recover_devices(observed, has_legacy_freeze)?;
         pool.adopt_disk(observed)?;
-        if mount.fs_type == "btrfs" {
+        if let Some(reason) = &pool.filesystem_refusal {
             tracing::warn!(
+                reason,
                 pool = pool.name,
-                "kernel bugs can lose data in a Btrfs pool; move the pool to XFS or ext4, as \
-                 \"Limits\" in the driver's README describes"
+                "refusing new volumes, snapshots and expansions"
             );
         }
         Ok(pool)
+    }
+
+    /// Fails with a message if the pool's filesystem can lose volumes, and the user has not allowed
+    /// that.
+    pub(crate) fn check_filesystem_is_allowed(&self) -> Result<(), String> {
+        self.filesystem_refusal.clone().map_or(Ok(()), Err)
     }
 
     /// Returns the pool's directory of volumes or its directory of snapshots.
@@ -261,6 +281,7 @@ impl OpenPool {
     /// Enlarges the image file of a volume to `size` bytes. The function does not resize a loop
     /// device that is attached to the file.
     pub(crate) fn grow(&self, image: &mut Image, size: u64) -> Result<(), Status> {
+        self.check_filesystem_is_allowed().map_err(Status::failed_precondition)?;
         check_thin_size(size, image.metadata.thin)?;
         let reservation = if image.metadata.thin {
             self.space.reserve(0)?

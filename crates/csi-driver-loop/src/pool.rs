@@ -12,7 +12,7 @@
 //!
 //! | states | has an [`OpenPool`] | accepts new images |
 //! |---|---|---|
-//! | `Ready`, `Full` | yes | yes, if they fit |
+//! | `Ready`, `Full` | yes | yes, if they fit and the filesystem is allowed |
 //! | `ReadOnly` | yes | no |
 //! | `Missing`, `Stale`, `Failed`, `Busy`, `Absent`, `Starting` | no | no |
 //! | `Hanging`, while a poll takes too long | calls get no access | no |

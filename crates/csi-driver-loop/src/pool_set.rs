@@ -128,7 +128,9 @@ impl PoolSet {
         if !is_usable {
             self.poll_now();
         }
-        pool.writable_pool()
+        let open_pool = pool.writable_pool()?;
+        open_pool.check_filesystem_is_allowed()?;
+        Ok(open_pool)
     }
 
     /// Waits briefly until all pools on a newly mounted disk are ready for use. Before that, the

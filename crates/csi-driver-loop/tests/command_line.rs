@@ -65,7 +65,9 @@ async fn with_or_without_the_charts_flags_only_the_rule_about_files_next_to_the_
         let disk = temp_dir();
         let data_dir = disk.path().join("data");
         let endpoint = Endpoint::from_path(socket_dir.path().join("csi.sock")).unwrap();
-        let command = format!("{DRIVER:?} --node-id=node-1 --data-dir={data_dir:?} {flags}");
+        let command = format!(
+            "{DRIVER:?} --node-id=node-1 --data-dir={data_dir:?} --allow-unsafe-filesystem {flags}"
+        );
         let options =
             ObserveOptions { command: Some(command), timeout: TIMEOUT, ..Default::default() };
         let mut report =

@@ -361,8 +361,8 @@ fn spawn_driver(endpoint: &Endpoint, data_dir: &Path, options: &[&str]) -> Child
         .arg(env!("CARGO_BIN_EXE_csi-driver-loop"))
         .args(["--node-id", "node-1", "--endpoint", &endpoint.to_string(), "--data-dir"])
         .arg(data_dir)
-        // The disk of the machine that runs the tests may be nearly full.
-        .args(["--keep-free", "0"])
+        // The temporary directory may be nearly full, and on any filesystem.
+        .args(["--keep-free", "0", "--allow-unsafe-filesystem"])
         .arg(format!("--probe-timeout={}s", TIMEOUT.as_secs()))
         .args(options)
         .env("PATH", format!("{}:{}", temp_dir.join("bin").display(), env::var("PATH").unwrap()))

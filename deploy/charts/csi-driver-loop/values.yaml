@@ -27,6 +27,10 @@ followHostMounts: true
 # than 15 % is free. Writes to thin volumes can still use this space.
 keepFree: 20
 
+# Allow new volumes, snapshots and expansions in pools on Btrfs, tmpfs, ramfs or an overlay, which can lose data. Test
+# clusters such as k3d need this. Driver images before 0.2.0 accept any filesystem.
+allowUnsafeFilesystem: false
+
 # The driver, pool, fsType, thin and reclaimPolicy of a StorageClass are immutable. To change them, also choose a new
 # name. `helm upgrade` then replaces the StorageClass. Existing volumes keep working, but cannot be expanded without
 # their StorageClass. To keep both StorageClasses, leave these values unchanged and add an entry to storageClasses.
@@ -35,7 +39,7 @@ storageClass:
   default: false
   # A key of pools, or `default` for dataDir
   pool: default
-  # ext4 or xfs. Before Linux 5.14, use xfs, because ext4 can lose synced files whenever writes to its storage fail.
+  # ext4 or xfs. Before Linux 5.14, thin volumes need xfs, because ext4 can lose synced files on a full disk.
   fsType: ext4
   # Allocate disk space only when a pod writes. The total size of the volumes can then exceed the disk, and pods can
   # fill the disk despite keepFree. Use this only for a pool that is not on the kubelet's disk.

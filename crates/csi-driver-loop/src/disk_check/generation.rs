@@ -39,6 +39,12 @@ pub(crate) struct Generation {
     /// an empty directory that could be a mount point, and has never had an image.
     #[serde(default)]
     pub(crate) is_tentative: bool,
+    /// The node that has written this counter, or `None` if an earlier driver version has.
+    #[serde(default)]
+    pub(crate) node: Option<String>,
+    /// The counter that the disk had before `node` first wrote it, or `None` if it had no counter.
+    #[serde(default)]
+    pub(crate) arrived_with: Option<u64>,
     /// The creation time and inode number of the file that stores this value. A copy of that file
     /// has another creation time and inode number.
     #[serde(skip)]
@@ -76,6 +82,13 @@ impl FileIdentity {
 }
 
 impl Generation {
+    /// Returns the counter with which the disk has arrived on `node`, or `None` if it had none.
+    ///
+    /// Only that value shows whether a moved disk is outdated, because `node` keeps counting.
+    pub(crate) fn number_on_arrival(&self, node: &str) -> Option<u64> {
+        if self.node.as_deref() == Some(node) { self.arrived_with } else { Some(self.number) }
+    }
+
     /// Reads the disk's change counter from the file `generation` in a pool's directory. Returns
     /// `None` if the file is missing or damaged.
     pub(crate) fn read(pool_dir: &PinnedPath) -> Result<Option<Self>, Status> {

@@ -249,7 +249,7 @@ mod tests {
             disk: DISK_ID.into(),
             number: 7,
             file: RECORDED_FILE,
-            is_tentative: false,
+            ..Generation::default()
         };
         let mut record = Some(example_record());
         let location = DirLocation {

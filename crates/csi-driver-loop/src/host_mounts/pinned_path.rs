@@ -60,6 +60,13 @@ impl PinnedPath {
         &self.display_path
     }
 
+    /// Returns the path that operators see on the node as one word for a shell, for use in the
+    /// commands that messages suggest.
+    pub(crate) fn quoted(&self) -> String {
+        // Only a NUL byte cannot be quoted, and no file has one in its path.
+        shlex::try_quote(&self.to_string()).unwrap_or_default().into_owned()
+    }
+
     pub(crate) fn with_display_path(self, display_path: &Path) -> Self {
         Self { display_path: display_path.to_owned(), ..self }
     }

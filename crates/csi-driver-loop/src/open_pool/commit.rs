@@ -197,7 +197,13 @@ impl OpenPool {
         let had_attached_volumes = observed.disk_record().is_some_and(|record| {
             record.all_images().any(|(_, state)| *state == ImageState::Attached)
         });
-        let must_advance = observed.is_confirmed || !observed.is_original() || had_attached_volumes;
+        let last_node =
+            observed.generation.as_ref().and_then(|generation| generation.node.as_ref());
+        let is_from_other_node = last_node.is_some_and(|node| *node != self.context.node);
+        let must_advance = observed.is_confirmed
+            || !observed.is_original()
+            || had_attached_volumes
+            || is_from_other_node;
         let mut last_commit = self.identity.last_commit.lock();
         self.commit_locked(&mut last_commit, must_advance)?;
         let Some(own_id) = self.identity.disk_id() else { return Ok(()) };
@@ -298,11 +304,17 @@ impl OpenPool {
     /// times that the node saves for each image can then still reveal an outdated copy.
     fn advance_generation(&self, last_commit: &mut LastCommit) {
         let Some(disk) = self.identity.disk_id().map(str::to_owned) else { return };
-        let number_on_disk =
-            self.identity.generation.lock().as_ref().map_or(0, |generation| generation.number);
-        let number = number_on_disk.max(last_commit.record.generation) + 1;
-        let is_tentative = self.identity.is_tentative();
-        let mut next = Generation { disk, number, is_tentative, ..Generation::default() };
+        let on_disk = self.identity.generation.lock().clone();
+        let number_on_disk = on_disk.as_ref().map_or(0, |generation| generation.number);
+        let node = &self.context.node;
+        let mut next = Generation {
+            disk,
+            number: number_on_disk.max(last_commit.record.generation) + 1,
+            is_tentative: self.identity.is_tentative(),
+            node: Some(node.clone()),
+            arrived_with: on_disk.and_then(|generation| generation.number_on_arrival(node)),
+            ..Generation::default()
+        };
         match next.write(&self.dir) {
             Ok(()) => *self.identity.generation.lock() = Some(next),
             Err(error) => {

@@ -1,8 +1,8 @@
 //! Makes point-in-time copies of images, even while pods use them.
 //!
-//! A copy is a reflink if the filesystem and the free space allow that. Otherwise, it is a full
-//! copy of the written blocks. A mounted filesystem is frozen during either kind of copy. An
-//! attached raw block volume cannot be frozen, so it can be copied only with a reflink.
+//! A copy is a reflink if the filesystem, the kernel and the free space allow that. Otherwise, it
+//! is a full copy of the written blocks. A mounted filesystem is frozen during either kind of copy.
+//! An attached raw block volume cannot be frozen, so it can be copied only with a reflink.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
@@ -37,6 +37,8 @@ pub(super) struct CopyTarget<'a, 'b> {
 pub(super) enum FullCopyReason {
     /// The filesystem has no reflinks, or the source is on another filesystem.
     Unsupported,
+    /// The image has ext4, which must not share blocks before Linux 5.14.
+    OldKernel,
     /// The space for overwriting the shared blocks is not free.
     NoSpace(Status),
     /// The filesystem has refused the reflink.
@@ -62,10 +64,14 @@ pub(super) fn copy_image(source: &FoundImage, mut target: CopyTarget) -> Result<
         return Ok(true);
     }
     if device.is_some() {
-        return Err(Status::failed_precondition(format!(
-            "{} is a raw block volume in use, so a snapshot or clone needs a disk with reflinks",
-            image.id
-        )));
+        let consequence = match target.full_copy_reason {
+            Some(FullCopyReason::OldKernel) => {
+                "it cannot be cloned to ext4 before Linux 5.14; restore a snapshot of it instead"
+            }
+            _ => "a snapshot or clone needs a disk with reflinks",
+        };
+        let reason = format!("{} is a raw block volume in use, so {consequence}", image.id);
+        return Err(Status::failed_precondition(reason));
     }
     target.copy_data(image, &locked.file)?;
     Ok(false)
@@ -140,6 +146,10 @@ impl FullCopyReason {
         match self {
             Self::Unsupported => {
                 let reason = "the disk has no reflinks, or the source is on another disk";
+                tracing::info!(source, bytes, reason, "making a full copy");
+            }
+            Self::OldKernel => {
+                let reason = "before Linux 5.14, ext4 with shared blocks can lose files";
                 tracing::info!(source, bytes, reason, "making a full copy");
             }
             Self::NoSpace(error) => {

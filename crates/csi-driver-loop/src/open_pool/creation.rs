@@ -2,14 +2,18 @@
 //!
 //! If a reflink does not fit in the free space, the image becomes a full copy of its source, which
 //! can need less space.
+//!
+//! Before Linux 5.14, ext4 is always copied fully. Overwriting a shared block fails on a full disk,
+//! and ext4 then loses synced files.
 
 use std::fs::File;
 
-use csi_node::At;
+use csi_node::{At, kernel_can_discard_journal};
 use tonic::Status;
 
 use super::copy::{CopyTarget, FullCopyReason, copy_image, data_bytes};
 use super::{FoundImage, OpenPool, check_thin_size};
+use crate::filesystem::FsType;
 use crate::host_mounts::PinnedPath;
 use crate::image_id::DEFAULT_POOL;
 use crate::images::metadata::ImageMetadata;
@@ -39,6 +43,8 @@ impl OpenPool {
     ) -> Result<Image, Status> {
         let NewImage { kind, name, .. } = new;
         check_name(name)?;
+        // After RESOURCE_EXHAUSTED, the snapshotter would not let the VolumeSnapshot be deleted.
+        self.check_filesystem_is_allowed().map_err(Status::failed_precondition)?;
         check_thin_size(new.size, new.metadata.thin && kind == ImageKind::Volume)?;
         // IDs in the default pool contain no disk ID, because earlier versions expect that form.
         if self.name != DEFAULT_POOL {
@@ -87,8 +93,11 @@ impl OpenPool {
             let bytes = if metadata.thin { format_overhead } else { size };
             return Ok((self.space.reserve(bytes)?, None));
         };
-        let mut reason = FullCopyReason::Unsupported;
-        if self.space.may_share_blocks_with(&source.pool.space) {
+        let reason = if !self.space.may_share_blocks_with(&source.pool.space) {
+            FullCopyReason::Unsupported
+        } else if kernel_can_discard_journal() && is_ext4_copy(source, metadata)? {
+            FullCopyReason::OldKernel
+        } else {
             let source_index = &source.pool.index;
             source_index.refresh(source.kind, &source.image.name);
             let footprint =
@@ -105,9 +114,9 @@ impl OpenPool {
                 Ok(reservation) => return Ok((reservation, None)),
                 // A full copy is no alternative, because a raw block volume cannot be frozen.
                 Err(error) if source.is_raw_and_attached()? => return Err(error),
-                Err(error) => reason = FullCopyReason::NoSpace(error),
+                Err(error) => FullCopyReason::NoSpace(error),
             }
-        }
+        };
         let bytes = if metadata.thin { data_bytes(&source.image)? } else { size };
         Ok((self.space.reserve(bytes)?, Some(reason)))
     }
@@ -150,4 +159,15 @@ impl OpenPool {
         }
         result
     }
+}
+
+/// Returns whether `source` or its new copy is an ext4 volume, or can be mounted as one later.
+fn is_ext4_copy(source: &FoundImage, copy: &ImageMetadata) -> Result<bool, Status> {
+    // A raw block volume in use can be copied only with a reflink.
+    if copy.fs.is_none() && source.is_raw_and_attached()? {
+        return Ok(false);
+    }
+    // The metadata does not say what a user has written to a raw block volume.
+    let content = FsType::detect(&source.image.path).ok();
+    Ok([source.image.metadata.fs, copy.fs, content].contains(&Some(FsType::Ext4)))
 }

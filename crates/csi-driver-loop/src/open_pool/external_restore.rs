@@ -47,7 +47,8 @@ pub(super) fn wait_until_restored(found: &FoundImage) -> Result<(), Status> {
     if hole_bytes(&before) == 0 && is_partly_refilled(found, before.len())? {
         return Err(Status::unavailable(format!(
             "another process has not finished restoring {path}; wait for it, or restore the image again; \
-             if the image is complete, run `chmod 600 {path}`"
+             if the image is complete, run `chmod 600 {}`",
+            path.quoted()
         )));
     }
     let age = before.modified().at(path.display_path())?.elapsed().unwrap_or_default();

@@ -74,7 +74,7 @@ impl OpenPool {
         Some(format!(
             "pool {} is full: run `rm {}` on the node to free {} MiB, and then delete files in the volume",
             self.name,
-            self.dir.join(SPARE_FILE),
+            self.dir.join(SPARE_FILE).quoted(),
             bytes >> 20
         ))
     }

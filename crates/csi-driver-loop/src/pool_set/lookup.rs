@@ -123,10 +123,14 @@ fn decide_with_one_copy(
     results: &SearchResults,
 ) -> LookupOutcome {
     let newer_on_absent_disk = absent_disks.iter().find(|disk| {
-        disk.record.image_state(key).is_some_and(|state| copy.may_be_older_than(state))
+        disk.record
+            .image_state(key)
+            .is_some_and(|state| state.may_be_newer_than(copy.size_and_time))
     });
-    let newer_in_former_pool =
-        results.removed.iter().find(|removed| copy.may_be_older_than(removed.last_state));
+    let newer_in_former_pool = results
+        .removed
+        .iter()
+        .find(|removed| removed.last_state.may_be_newer_than(copy.size_and_time));
     let advice = if let Some(disk) = newer_on_absent_disk {
         disk.reason.clone()
     } else if let Some(RemovedImage { pool, .. }) = newer_in_former_pool {
@@ -141,16 +145,6 @@ fn decide_with_one_copy(
     LookupOutcome::Unknown(format!(
         "the driver cannot tell whether the copy of {key} in pool {pool} is up to date; {advice}"
     ))
-}
-
-impl ImageCopy<'_> {
-    /// Returns whether this copy of an image may be outdated, compared with `recorded`, the state
-    /// that the node has saved for the original image.
-    fn may_be_older_than(&self, recorded: ImageState) -> bool {
-        let ImageState::Idle(size, modified) = recorded else { return recorded.may_lack_writes() };
-        // A file that is still being copied has a new modification time, but is too short.
-        self.size_and_time.is_some_and(|found| found.size < size || found.modified < modified)
-    }
 }
 
 impl AbsentDisk<'_> {

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::object::{ApiObject, ObjectKey, ObjectKind, image_name};
+use crate::disk_check::moved_copy::{AbsentImage, MovedGeneration};
 
 /// The label of the ConfigMap in which the command `move-volumes` keeps a copy of a PV while it
 /// deletes and recreates that PV.
@@ -59,6 +60,8 @@ pub(super) struct Listing {
     pub(super) node: String,
     pub(super) images: Vec<ListedImage>,
     pub(super) missing_disks: Vec<MissingDisk>,
+    /// The recorded images that the node lacks, or `None` if its driver is too old to list them.
+    pub(super) absent_images: Option<Vec<AbsentImage>>,
     pub(super) unreadable_pools: Vec<String>,
 }
 
@@ -82,6 +85,11 @@ pub(super) struct ListedImage {
     pub(super) mount_options: Option<Vec<String>>,
     /// The creation time of the image, in seconds since 1970.
     pub(super) created: Option<u64>,
+    /// The modification time of the image file in seconds since 1970, or `None` if the driver is
+    /// too old to list it.
+    pub(super) modified: Option<i64>,
+    /// The change counter with which the image's disk has arrived on its node, if it had one.
+    pub(super) arrived_with: Option<MovedGeneration>,
     /// The PVC or VolumeSnapshot of the image, as `namespace/name`.
     #[serde(rename = "claim")]
     pub(super) created_for: Option<String>,

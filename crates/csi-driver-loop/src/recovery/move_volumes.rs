@@ -18,6 +18,7 @@ use super::cluster_state::{
 use super::object::{ApiObject, MANAGED_BY, ObjectKind, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan, Step};
 use crate::SCALING_WARNING;
+use crate::images::SizeAndTime;
 
 /// The annotation that stores the original reclaim policy of a PV. The command `move-volumes`
 /// temporarily sets the policy to Retain while it deletes and recreates the PV.
@@ -42,6 +43,7 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
         .of_this_driver(ObjectKind::Pv)
         .chain(&deleted_pvs)
         .chain(cluster.of_this_driver(ObjectKind::SnapshotContent));
+    let old_driver = cluster.driver_on(from);
     let mut is_old_disk_needed = false;
     for object in objects.filter(|object| object.node() == from) {
         let subject = cluster.bound_object(object).unwrap_or(object).key();
@@ -61,9 +63,14 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
             continue;
         }
         let target = LocatedImage::single_usable_copy(copies, &cluster.driver);
-        let change = target.and_then(|target| match object.kind {
-            ObjectKind::Pv => move_volume(cluster, object, target),
-            _ => Ok(move_snapshot(object, target)),
+        let change = target.and_then(|target| {
+            if let Some(old_driver) = old_driver {
+                check_is_current(target, old_driver)?;
+            }
+            match object.kind {
+                ObjectKind::Pv => move_volume(cluster, object, target),
+                _ => Ok(move_snapshot(object, target)),
+            }
         });
         match change {
             Ok(mut change) => {
@@ -78,7 +85,7 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
         }
     }
 
-    if !is_old_disk_needed && let Some(old_driver) = cluster.driver_on(from) {
+    if !is_old_disk_needed && let Some(old_driver) = old_driver {
         forget_moved_disks(old_driver, &images, &mut plan);
     }
     if plan.changes.is_empty() && plan.skipped.is_empty() {
@@ -113,9 +120,38 @@ fn resume_interrupted_moves(cluster: &ClusterState, from: &str, plan: &mut Plan)
     deleted_pvs
 }
 
-/// Adds a step to `plan` for each disk that has moved away from the node of `old_driver`, if all
-/// images of the disk are now on other nodes. The step runs the command `forget-disk`, so that the
-/// old node stops waiting for the disk.
+/// Fails if a copy of an image is or may be older than the image that the node of `old_driver` had.
+fn check_is_current(copy: LocatedImage<'_>, old_driver: &NodeDriver) -> Result<(), String> {
+    let NodeDriver { pod: old_pod, listing } = old_driver;
+    let location = copy.describe_location();
+    let (Some(absent_images), Some(modified)) = (&listing.absent_images, copy.image.modified)
+    else {
+        return Err(format!(
+            "cannot tell whether its image in {location} is up to date; the drivers on both nodes \
+             need the same version as this command"
+        ));
+    };
+    let name = image_name(&copy.image.id);
+    let size_and_time = SizeAndTime { size: copy.image.size, modified };
+    for original in absent_images.iter().filter(|original| original.name == name) {
+        let generation = copy.image.arrived_with.as_ref();
+        let Some(reason) = original.outdated_reason(size_and_time, generation) else { continue };
+        let command = match &original.missing_disk {
+            Some(disk) => format!("forget-disk {disk}"),
+            None => format!("confirm-disk {}", original.pool),
+        };
+        return Err(format!(
+            "its image in {location} {reason}; replace the copy with what pool {} of {} had, or run \
+             `csi-driver-loop {command}` in the pod {} if that is lost",
+            original.pool, old_pod.node, old_pod.name
+        ));
+    }
+    Ok(())
+}
+
+/// Adds a step to `plan` for each disk that has moved away from the node of `old_driver`, if other
+/// nodes have a current copy of each image of the disk. The step runs the command `forget-disk`, so
+/// that the old node stops waiting for the disk.
 fn forget_moved_disks(
     old_driver: &NodeDriver,
     images: &BTreeMap<&str, Vec<LocatedImage<'_>>>,
@@ -124,7 +160,10 @@ fn forget_moved_disks(
     let old_node = &old_driver.pod.node;
     let has_moved = |id: &String| {
         let copies = images.get(image_name(id));
-        copies.is_some_and(|copies| copies.iter().all(|copy| copy.pod.node != *old_node))
+        let is_current_elsewhere = |copy: &LocatedImage<'_>| {
+            copy.pod.node != *old_node && check_is_current(*copy, old_driver).is_ok()
+        };
+        copies.is_some_and(|copies| copies.iter().all(is_current_elsewhere))
     };
     for disk in &old_driver.listing.missing_disks {
         let image_ids = disk.images.as_deref().unwrap_or_default();
@@ -263,6 +302,9 @@ fn move_snapshot(content: &ApiObject, target: LocatedImage<'_>) -> Change {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk_check::generation::FileIdentity;
+    use crate::disk_check::moved_copy::{AbsentImage, MovedGeneration};
+    use crate::images::ImageState;
     use crate::recovery::test_cluster::{
         StateEdit, check_interruptions, cluster_with_nodes, plan_lines,
     };
@@ -380,5 +422,93 @@ mod tests {
                 "{lines:?}"
             );
         }
+    }
+
+    fn original(cluster: &mut ClusterState) -> &mut AbsentImage {
+        &mut cluster.drivers[0].listing.absent_images.as_mut().unwrap()[0]
+    }
+
+    fn copy(cluster: &mut ClusterState) -> &mut ListedImage {
+        &mut cluster.drivers[1].listing.images[0]
+    }
+
+    fn arrived_with(cluster: &mut ClusterState) -> &mut MovedGeneration {
+        copy(cluster).arrived_with.as_mut().unwrap()
+    }
+
+    const FILE_COPY: StateEdit = |cluster| arrived_with(cluster).file.time = Some(2);
+    const OLDER_GENERATION: StateEdit = |cluster| arrived_with(cluster).number = 6;
+    const OTHER_DISK: StateEdit = |cluster| arrived_with(cluster).disk = "slow-1".into();
+    const NO_GENERATION: StateEdit = |cluster| copy(cluster).arrived_with = None;
+    const OLDER_IMAGE: StateEdit = |cluster| copy(cluster).modified = Some(99);
+    const IN_USE: StateEdit = |cluster| original(cluster).state = ImageState::Attached;
+
+    /// Returns the plan for a moved disk about which both nodes agree, after `edits`.
+    fn plan_after(edits: &[StateEdit]) -> Vec<String> {
+        let mut cluster = cluster_with_moved_disk();
+        let file = FileIdentity { time: Some(1), inode: 12 };
+        let generation = Some(MovedGeneration { disk: "fast-1".into(), number: 7, file });
+        copy(&mut cluster).arrived_with.clone_from(&generation);
+        cluster.drivers[0].listing.absent_images = Some(vec![AbsentImage {
+            name: "pvc-1".into(),
+            pool: "fast".into(),
+            missing_disk: Some("fast-1".into()),
+            generation,
+            state: ImageState::Idle(16 << 20, 100),
+        }]);
+        for edit in edits {
+            edit(&mut cluster);
+        }
+        plan_lines(plan_from_node_1(&cluster))
+    }
+
+    #[test]
+    fn move_volumes_command_neither_moves_an_outdated_copy_nor_forgets_its_disk() {
+        let cases: [(&[StateEdit], &str); 9] = [
+            (&[OLDER_GENERATION], "expected generation 7, got 6"),
+            (
+                &[FILE_COPY, OLDER_GENERATION],
+                "`csi-driver-loop forget-disk fast-1` in the pod loop-node-1",
+            ),
+            (&[FILE_COPY, OLDER_IMAGE], "a later modification time"),
+            (&[FILE_COPY, |cluster| copy(cluster).size = 4096], "is larger"),
+            (&[FILE_COPY, IN_USE], "last seen in use"),
+            (&[OTHER_DISK, OLDER_IMAGE], "a later modification time"),
+            (
+                &[NO_GENERATION, OLDER_IMAGE, |cluster| original(cluster).missing_disk = None],
+                "`csi-driver-loop confirm-disk fast`",
+            ),
+            (&[|cluster| cluster.drivers[0].listing.absent_images = None], "the same version"),
+            (&[|cluster| copy(cluster).modified = None], "the same version"),
+        ];
+        for (edits, reason) in cases {
+            let lines = plan_after(edits);
+            assert_eq!(lines[0], "nothing to change", "{reason}");
+            assert!(lines[1].starts_with("skip PVC") && lines[1].contains(reason), "{lines:?}");
+        }
+        let without_pv: StateEdit =
+            |cluster| _ = cluster.objects.remove(&ObjectKind::Pv.key("", "pvc-1"));
+        assert_eq!(
+            plan_after(&[OLDER_GENERATION, without_pv])[..2],
+            ["nothing to change", "note: node-1 still waits for the disk fast-1"]
+        );
+    }
+
+    #[test]
+    fn move_volumes_command_moves_the_disk_itself_a_current_copy_and_any_copy_of_a_deleted_node() {
+        let cases: [&[StateEdit]; 7] = [
+            &[],
+            &[IN_USE],
+            &[OLDER_IMAGE],
+            &[FILE_COPY],
+            &[FILE_COPY, |cluster| copy(cluster).modified = Some(101)],
+            &[NO_GENERATION],
+            &[OTHER_DISK, OLDER_GENERATION],
+        ];
+        for (index, edits) in cases.into_iter().enumerate() {
+            assert_eq!(plan_after(edits), [MOVE_LINE, FORGET_LINE], "case {index}");
+        }
+        let deleted_node: StateEdit = |cluster| cluster.remove_node("node-1");
+        assert_eq!(plan_after(&[FILE_COPY, OLDER_GENERATION, deleted_node]), [MOVE_LINE]);
     }
 }

@@ -28,7 +28,8 @@ pub(super) fn cluster_with_nodes(nodes: &[&str]) -> ClusterState {
             container: "driver".into(),
             pool_flags: Vec::new(),
         };
-        cluster.drivers.push(NodeDriver { pod, listing: Listing::default() });
+        let listing = Listing { absent_images: Some(Vec::new()), ..Listing::default() };
+        cluster.drivers.push(NodeDriver { pod, listing });
     }
     cluster
 }
@@ -148,6 +149,8 @@ impl ClusterState {
             single_pod: false,
             mount_options: Some(Vec::new()),
             created: Some(100),
+            modified: Some(100),
+            arrived_with: None,
             created_for: (!created_for.is_empty()).then(|| created_for.to_owned()),
         });
         images.last_mut().unwrap()

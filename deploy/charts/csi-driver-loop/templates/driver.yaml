@@ -66,6 +66,10 @@ spec:
             {{- if not (has (get .Values "keepFree" | toString) (list "" "20")) }}
             - --keep-free={{ .Values.keepFree }}
             {{- end }}
+            {{- /* Older images do not know the option, and accept any filesystem. */}}
+            {{- if and .Values.allowUnsafeFilesystem (not (include "csi-driver-loop.isBefore020" .)) }}
+            - --allow-unsafe-filesystem
+            {{- end }}
             {{- if not (include "sidecars" .) }}
             - --controllers=provisioner,resizer,snapshotter
             {{- end }}
