@@ -16,6 +16,7 @@ from harness.processes import Argument, Failure
 PAGE, SCRIPT = pages.ROOT / "docs/guides/loop-disks.md", pages.ROOT / "deploy/loop-disk"
 # The default pool of a simulated node, and the temporary place of a new disk
 POOL, NEW = ROOT / "var/lib/loop", ROOT / "mnt/new"
+ALLOW_UNSAFE = "--allow-unsafe-filesystem"
 
 
 def attempt(*arguments: Argument, **variables: Argument) -> subprocess.CompletedProcess[str]:
@@ -66,7 +67,7 @@ def record_of(path: Path) -> Path:
 
 def replace_disk(pool: Path, disk: Disk, directory: str = "") -> None:
     disk.mount(NEW, directory)
-    loop_disk("replace", pool, NEW)
+    loop_disk("replace", pool, NEW, *([ALLOW_UNSAFE] if disk.fs == "btrfs" else []))
 
 
 def copy_by_hand(pool: Path, target: Path) -> None:

@@ -10,10 +10,11 @@ import pytest
 from disks import linux
 from disks.disk import FILE_SYSTEMS, ThinDisk
 from disks.linux import GIB, MIB
-from disks.manual import NEW, POOL, SCRIPT, attempt, loop_disk, path_with, refuses, run_release
+from disks.manual import ALLOW_UNSAFE, NEW, POOL, SCRIPT, attempt, loop_disk, path_with, refuses, run_release
 from disks.node import overwrite
 
-REPLACE = ("replace", POOL, NEW)
+# One of the new disks has Btrfs.
+REPLACE = ("replace", POOL, NEW, ALLOW_UNSAFE)
 IMAGE, METADATA = "volumes/pvc-1.img", "volumes/pvc-1.json"
 # Small enough for one extent. ext4 turns read-only if it loses a block that lists further extents.
 SIZE = 8 * MIB
@@ -183,7 +184,7 @@ def test_a_file_that_was_deleted_from_the_copy_is_checked_when_it_is_copied_agai
 
 
 def test_a_bad_copy_that_an_earlier_release_has_recorded_is_made_again(node, old, new):
-    assert run_release("3aa99bf5", *REPLACE, PATH=cp_with(fill(new), f"sync --file-system {NEW}; exit 1"))
+    assert run_release("3aa99bf5", "replace", POOL, NEW, PATH=cp_with(fill(new), f"sync --file-system {NEW}; exit 1"))
     assert_swapped_with_the_right_data(node, old, new)
 
 

@@ -9,7 +9,7 @@ import pytest
 from disks import linux, manual
 from disks.host import ROOT
 from disks.linux import MIB
-from disks.manual import NEW, POOL, image_of, loop_disk, path_with, record_of, refuses
+from disks.manual import ALLOW_UNSAFE, NEW, POOL, image_of, loop_disk, path_with, record_of, refuses
 from disks.node import overwrite
 
 REPLACE, UNDO, FINISH = ("replace", POOL, NEW), ("undo", POOL), ("finish", POOL)
@@ -200,25 +200,92 @@ def test_new_has_to_be_a_mount_point(node):
     assert node.read(volume) == "monday"
 
 
+def mount_unsafe(node, fs, place):
+    place.mkdir(parents=True, exist_ok=True)
+    if fs == "btrfs":
+        node.add_disk(fs=fs).mount(place)
+    elif fs == "overlay":
+        disk = node.add_disk().path
+        options = f"lowerdir={disk}/lower,upperdir={disk}/upper,workdir={disk}/work"
+        node.shell(f"mkdir {disk}/lower {disk}/upper {disk}/work; mount -t overlay -o {options} overlay {place}")
+    else:
+        linux.mount(fs, place, fs)
+
+
+@pytest.mark.parametrize("fs", ["btrfs", "tmpfs", "ramfs", "overlay"])
+def test_a_new_disk_with_an_unsafe_filesystem_is_refused_before_any_change(node, fs):
+    old, _, volume = start(node)
+    linux.unmount(NEW)
+    mount_unsafe(node, fs, NEW)
+    refuses(f"{NEW} has {fs}.*XFS or ext4.*{ALLOW_UNSAFE}", *REPLACE)
+    assert not record_of(POOL).exists() and not list(NEW.iterdir())
+    assert POOL.samefile(old.path) and node.read(node.write(volume, "tuesday")) == "tuesday"
+
+
+@pytest.mark.parametrize("fs", ["btrfs", "tmpfs", "overlay"])
+def test_a_pool_moves_to_an_unsafe_filesystem_with_the_flag_and_off_it_without(node, fs):
+    _, new, volume = start(node)
+    linux.unmount(NEW)
+    mount_unsafe(node, fs, NEW)
+    for arguments in ([ALLOW_UNSAFE], []):
+        assert "swapped" in loop_disk(*REPLACE, *arguments)
+        node.restart()
+        assert node.client.mount(volume).read_text() == "monday"
+        refuses("only to replace", *FINISH, ALLOW_UNSAFE, code=2)
+        loop_disk(*FINISH)
+        node.client.unmount(volume)
+        new.mount(NEW)
+    assert POOL.samefile(new.path)
+
+
+@pytest.mark.parametrize("way_on", ["the flag", "another disk", "undo"])
+def test_an_interrupted_copy_to_an_unsafe_filesystem_continues_only_with_the_flag(node, way_on):
+    old, new, volume = start(node)
+    linux.unmount(NEW)
+    mount_unsafe(node, "btrfs", NEW)
+    assert manual.run_release("7a94edef", *REPLACE, PATH=path_with("chown", "kill -KILL 0"))
+    refuses(ALLOW_UNSAFE, *REPLACE)
+    if way_on == "another disk":
+        linux.unmount(NEW)
+        new.mount(NEW)
+    loop_disk(*{"the flag": (*REPLACE, ALLOW_UNSAFE), "another disk": REPLACE, "undo": UNDO}[way_on])
+    node.restart()
+    assert POOL.samefile(old.path) == (way_on == "undo") and node.read(volume) == "monday"
+
+
+def test_a_complete_copy_on_an_unsafe_filesystem_is_mounted_again_without_the_flag(node):
+    old, _, volume = start(node)
+    linux.unmount(NEW)
+    new = node.add_disk("mnt/new", "btrfs")
+    loop_disk(*REPLACE, ALLOW_UNSAFE)
+    node.restart()
+    node.write(volume, "tuesday")
+    reboot_with(node, old, new)
+    loop_disk(*REPLACE)
+    node.restart()
+    assert node.read(volume) == "tuesday"
+
+
 @pytest.mark.parametrize("fs", ["ext4", "btrfs"])
 def test_the_old_images_stay_if_the_user_overlooks_a_failed_copy(node, fs):
     node.start()
     volume, new = node.filled_volume("monday"), node.add_disk(fs=fs)
     new.mount(NEW, "pool")
+    replace = (*REPLACE, ALLOW_UNSAFE)
     ballast = new.path / "ballast"
     fill = f"fallocate -l $(($(df --output=avail -B1 {NEW} | tail -1) - {16 * MIB})) {ballast}"
     fills_the_disk = path_with("cp", f'[ "$1" = --version ] || {fill}; exec $REAL "$@"')
-    refuses("No space left.*cannot copy these files", *REPLACE, PATH=fills_the_disk)
+    refuses("No space left.*cannot copy these files", *replace, PATH=fills_the_disk)
     node.run_pod(volume, "tuesday")
     refuses("is incomplete", *FINISH)
     node.client.unmount(volume)
     new.mount(POOL, "pool")
-    refuses("an incomplete copy is mounted", *REPLACE)
+    refuses("an incomplete copy is mounted", *replace)
     linux.unmount(POOL)
     ballast.unlink()
     linux.sync(new.path)
     (NEW / "download").write_text("precious")
-    loop_disk(*REPLACE)
+    loop_disk(*replace)
     node.restart()
     assert (node.read(volume), (POOL / "download").read_text()) == ("tuesday", "precious")
 
