@@ -19,6 +19,10 @@ IMAGE, METADATA = "volumes/pvc-1.img", "volumes/pvc-1.json"
 # Small enough for one extent. ext4 turns read-only if it loses a block that lists further extents.
 SIZE = 8 * MIB
 LOST = f"{NEW} may have lost writes"
+COMPARES = "comparing each file"
+NO_OVERLAY = ("mount", 'case "$*" in *volatile*) exit 32; esac; exec $REAL "$@"')
+# As in uutils 0.0.17
+SILENT_SYNC = ("sync", '$REAL "$@" 2>/dev/null; exit 0')
 
 
 @pytest.fixture
@@ -43,6 +47,11 @@ def new(node, request):
 def cp_with(before=":", after=":"):
     """Returns a PATH in which these commands run around the copy."""
     return path_with("cp", f'[ "$1" = --archive ] || exec $REAL "$@"; {before}; $REAL "$@" || exit; {after}')
+
+
+def also(program, path="/usr/sbin:/usr/bin"):
+    """Adds a program and its script, as `path_with` takes them, to a PATH."""
+    return f"{path_with(*program).split(':')[0]}:{path}"
 
 
 def fill(new, free=MIB):
@@ -132,18 +141,75 @@ def test_a_write_error_that_another_program_has_seen_stops_a_continued_copy(node
     assert LOST in ended.stderr
 
 
-def test_without_overlay_mounts_a_run_warns_and_still_finds_the_error_of_a_file(node, old, new):
-    refuses_overlays = path_with("mount", 'case "$*" in *volatile*) exit 32; esac; exec $REAL "$@"').split(":")[0]
-    ended = attempt(*REPLACE, PATH=f"{refuses_overlays}:{cp_with(fill(new), hide_the_error(new, ':'))}")
+@pytest.mark.parametrize("then", [":", f"sync {NEW}/volumes/*"], ids=["for the disk", "also for each file"])
+def test_without_overlay_mounts_a_write_error_that_another_program_has_seen_stops_the_run(node, old, new, then):
+    ended = attempt(*REPLACE, PATH=also(NO_OVERLAY, cp_with(fill(new), hide_the_error(new, then))))
     assert_swapped_with_the_right_data(node, old, new)
-    assert LOST in ended.stderr and "keep other programs off" in ended.stdout
+    assert LOST in ended.stderr and list(new.path.glob(f"*.rescued/{IMAGE}"))
+
+
+def test_a_sync_that_hides_write_errors_gets_no_bad_copy_swapped_in(node, old, new):
+    hides = hide_the_error(new, ":").replace("sync", "/usr/bin/sync")
+    ended = attempt(*REPLACE, PATH=also(SILENT_SYNC, cp_with(fill(new), hides)))
+    assert_swapped_with_the_right_data(node, old, new)
+    assert LOST in ended.stderr
+
+
+@pytest.mark.parametrize("release", [None, "dc1174ef", "3aa99bf5", "7a94edef"])
+def test_a_run_with_the_overlay_compares_what_a_run_without_it_has_recorded(node, old, new, release):
+    path = also(NO_OVERLAY, cp_with(fill(new), f"{hide_the_error(new)}; exit 1"))
+    assert run_release(release, "replace", POOL, NEW, PATH=path) if release else attempt(*REPLACE, PATH=path).returncode
+    ended = attempt(*REPLACE)
+    assert_swapped_with_the_right_data(node, old, new)
+    assert LOST in ended.stderr
+
+
+def test_without_overlay_mounts_a_good_copy_is_swapped_in(node, old, new):
+    node.shell(f"cd {POOL}; touch empty 'a b'; truncate -s 3M sparse; ln sparse hard; ln -s missing link; mkfifo pipe")
+    (POOL / "left-out").write_text("unreadable")
+    output = loop_disk(*REPLACE, "--leave-out=left-out", PATH=also(NO_OVERLAY))
+    assert COMPARES in output and "swapped" in output and "earlier copies" not in output
+    node.reboot()
+    assert filecmp.cmp(old.path / IMAGE, new.path / IMAGE, shallow=False)
+
+
+@pytest.mark.parametrize(("fault", "error"), [("exit 2", "cannot compare"), ("kill -INT 0", "interrupted at")])
+def test_a_copy_that_cannot_be_compared_is_not_swapped_in_but_kept(node, old, fault, error):
+    new = node.add_disk("mnt/new")
+    path = also(NO_OVERLAY, path_with("cmp", f'case "$*" in *.img*) {fault}; esac; exec $REAL "$@"'))
+    for _ in range(2):
+        refuses(f"{error}.*\n{IMAGE}\n.*--leave-out", *REPLACE, PATH=path)
+    assert "swapped" in loop_disk(*REPLACE, f"--leave-out={IMAGE}", PATH=path)
+    [rescued] = new.path.glob(f"*.rescued/{IMAGE}")
+    assert filecmp.cmp(old.path / IMAGE, rescued, shallow=False)
+
+
+def test_a_dd_that_cannot_read_past_the_cache_is_not_taken_for_lost_writes(node, old):
+    node.add_disk("mnt/new")
+    path = also(NO_OVERLAY, path_with("dd", 'case "$*" in *nocache*) exit 1; esac; exec $REAL "$@"'))
+    refuses("install GNU dd", *REPLACE, code=2, PATH=path)
+    assert "earlier copies" not in loop_disk(*REPLACE)
+
+
+def test_a_restore_fails_if_its_copy_has_lost_writes_that_sync_hides(node, new):
+    image, backup = NEW / IMAGE, Path("/run/pvc-1.img")
+    overwrite(backup, SIZE)
+    image.parent.mkdir()
+    image.write_text("original")
+    loses_writes = path_with("cp", f'[ "$1" = --version ] || {{ {fill(new)}; }}; exec $REAL "$@"')
+    refuses("run the same command again", "restore", image, backup, PATH=also(SILENT_SYNC, loses_writes))
+    assert image.read_text() == "original"
+    node.shell(new.limit_command(GIB))
+    loop_disk("restore", image, backup, PATH=also(SILENT_SYNC))
+    node.reboot()
+    assert filecmp.cmp(backup, new.path / IMAGE, shallow=False)
 
 
 def test_a_run_that_is_killed_while_it_mounts_the_overlay_leaves_nothing_behind(node, old, new):
     mounts = linux.mounts_below(NEW)
     kills = path_with("mount", '$REAL "$@" || exit; case "$*" in *volatile*) kill -KILL 0; esac')
     assert attempt(*REPLACE, PATH=kills).returncode and linux.mounts_below(NEW) == mounts
-    assert "keep other programs off" not in loop_disk(*REPLACE)
+    assert COMPARES not in loop_disk(*REPLACE)
     assert [entry.name for entry in POOL.iterdir() if entry.is_dir() and entry.name != "lost+found"] == ["volumes"]
 
 
@@ -154,7 +220,7 @@ def test_a_complete_copy_is_swapped_in_although_the_overlay_has_no_space(node, o
     refuses("the copy has failed", *REPLACE, PATH=cp_with(after="exit 1"))
     node.shell(f"cd {NEW}; ! cat /dev/zero >filler; sync; while mktemp --directory XXXXXX; do :; done")
     output = loop_disk(*REPLACE)
-    assert "keep other programs off" in output and "swapped" in output
+    assert COMPARES in output and "swapped" in output
     assert filecmp.cmp(old.path / IMAGE, new.path / IMAGE, shallow=False)
 
 
@@ -163,14 +229,14 @@ def test_a_write_error_from_before_the_first_run_advises_repairing_the_new_disk(
     node.shell(f"rm -r {NEW}/lost {NEW}/volumes; {new.limit_command(GIB)}")
     ended = attempt(*REPLACE)
     assert_swapped_with_the_right_data(node, old, new)
-    assert LOST in ended.stderr and "overlay" not in ended.stdout
+    assert LOST in ended.stderr and COMPARES not in ended.stdout
 
 
 def test_a_startup_file_that_prints_does_not_disturb_the_overlay(node, old):
     node.add_disk("mnt/new")
     startup_file = Path("/run/greeting")
     startup_file.write_text("echo hello")
-    assert "keep other programs off" not in loop_disk(*REPLACE, BASH_ENV=startup_file)
+    assert COMPARES not in loop_disk(*REPLACE, BASH_ENV=startup_file)
 
 
 def test_a_file_that_was_deleted_from_the_copy_is_checked_when_it_is_copied_again(node, old, new):
@@ -212,7 +278,7 @@ def test_a_run_that_cannot_read_an_original_leaves_no_reader_with_the_lock(node,
     node.add_disk("mnt/new")
     assert attempt(*REPLACE, PATH=cp_with(after="kill -KILL 0")).returncode
     # Like a slow disk, this reader takes longer than the rest of the run.
-    slow = path_with("dd", 'case "$*" in *count=*) exec $REAL "$@"; esac; sleep 2').split(":")[0]
+    slow = path_with("dd", 'case "$*" in *count=* | *fsync*) exec $REAL "$@"; esac; sleep 2').split(":")[0]
     # A pipe for the output would make this test wait for the reader.
     node.shell(f"! PATH={slow}:{path_with('cmp', 'exit 2')} {SCRIPT} replace {POOL} {NEW} >log 2>&1")
     assert "earlier copies are kept" in node.shell("cat log")
