@@ -12,8 +12,8 @@
 #
 #   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:dev .
 #
-# The driver for local volumes, with the version in deploy/charts/csi-driver-loop/Chart.yaml. Set the chart's value
-# images.driver to this name, which a node cannot pull from someone else's registry:
+# The driver for local volumes, with the version in deploy/charts/csi-driver-loop/Chart.yaml. This name is the chart's
+# default:
 #
 #   docker build -f deploy/Dockerfile --target csi-driver-loop -t local.invalid/csi-driver-loop:VERSION .
 #

@@ -60,6 +60,13 @@ def test_inline_volume_of_the_example():
     assert driver.wait() == 0
 
 
+def test_the_chart_runs_the_image_that_the_readme_builds_and_that_no_node_can_pull():
+    [commands] = blocks(LOOP_PAGE, "console", "Install it")
+    [built] = re.findall(r"docker build .* -t (\S+)", commands)
+    images = re.findall(r"\bimage: (\S+)", cluster.helm("template", "loop", loop.CHART))
+    assert set(images) == {built} and built.startswith("local.invalid/") and "--set" not in commands
+
+
 @pytest.mark.parametrize("storage_class", ["loop", "loop-xfs"])
 def test_manifests_in_the_readme_of_csi_driver_loop(storage_class):
     examples = blocks(LOOP_PAGE, "yaml")

@@ -41,6 +41,14 @@ def site(afterwards):
     afterwards.callback(remove_example)
 
 
+@pytest.mark.parametrize(("suffix", "names"), [("image", ["csi-identity"]), ("sidecars", SIDECARS)])
+def test_an_archive_has_only_names_that_no_node_can_pull(suffix, names):
+    [archive] = SITE.glob(f"*-{os.uname().machine}-linux-{suffix}.tar")
+    for file in ("index.json", "manifest.json"):
+        text = cluster.output(["tar", "--extract", "--to-stdout", f"--file={archive}", file])
+        assert set(re.findall(r'"([^":]+/[^":]+):', text)) == {f"local.invalid/{name}" for name in names}
+
+
 def test_image_from_the_archive():
     follow("Load the image with containerd")
     assert re.search(rf"{cluster.NODE} +{NAME}", run(START))
@@ -100,7 +108,7 @@ def version_in_a_pod(image):
 
 def our_images():
     images = cluster.output([*CTR, "images", "list", "--quiet"]).split()
-    ours = f"{REGISTRY}/|local.invalid/csi-identity|ghcr.io/csi-identity/(?!csi-driver-loop)"
+    ours = f"{REGISTRY}/|local.invalid/({'|'.join(['csi-identity', *SIDECARS])})"
     return [image for image in images if re.match(ours, image)]
 
 

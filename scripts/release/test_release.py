@@ -53,7 +53,7 @@ case $call in
 "helm push"*) printf 'Digest: sha256:%064d\n' 4 >&2 ;;
 "cosign sign-blob"*) cp "$4" "${3#*=}" ;;
 "cosign attest-blob"*) cp "${4#*=}" "${5#*=}" ;;
-"helm package"*) cp "$2/values.yaml" "${3#*=}/csi-driver-loop-1.2.3.tgz" ;;
+"helm package"*) cat "$2/values.yaml" "$2"/templates/* >"${3#*=}/csi-driver-loop-1.2.3.tgz" ;;
 "gh api --paginate"*) cat "$STATE/releases" ;;
 "gh release create"*)
     echo "{\"tag_name\": \"$3\", \"draft\": false, \"body\": \"$(tee "$STATE/notes" | tail -1)\"}" >"$STATE/releases" ;;
@@ -228,6 +228,14 @@ class Release(unittest.TestCase):
         self.commit()
         self.release("publish", error="use a new version")
 
+    def test_only_the_published_chart_names_the_registry(self) -> None:
+        for file in (ROOT / "deploy").rglob("*"):
+            self.assertFalse(file.is_file() and "ghcr.io" in file.read_text(), file)
+        self.release("publish")
+        chart = (self.root / "dist/csi-driver-loop-1.2.3.tgz").read_text()
+        self.assertIn('"ghcr.io/acme/csi-driver-loop:%s"', chart)
+        self.assertNotIn("local.invalid", chart)
+
     def test_what_was_pushed_is_signed_by_digest(self) -> None:
         calls = self.release("publish")
         references = [f"ghcr.io/acme/{name}@{digest(3)}" for name in IMAGES]
@@ -318,7 +326,7 @@ class Release(unittest.TestCase):
             "docs/guides/install.md": """
                 Measured with 1.2.3. Run `helm install --version NOW`, or get [it](csi-identity-NOW-x86_64.tar.gz).
                 ```console
-                $ skopeo copy oci-archive:a.tar:ghcr.io/csi-identity/$name:NOW docker://example.org/$name:NOW
+                $ skopeo copy oci-archive:a.tar:local.invalid/$name:NOW docker://example.org/$name:NOW
                 $ cargo install --git https://github.com/csi-identity/csi-identity --tag vNOW
                 registrar: {image: {repository: example.org/csi-node-driver-registrar, tag: NOW}}
                 csi-node = "NOW"

@@ -138,7 +138,7 @@ monitoring:
     annotations: {}
 
 images:
-  # If empty, ghcr.io/csi-identity/csi-driver-loop with the appVersion of the chart as its tag
+  # If empty, local.invalid/csi-driver-loop with the appVersion of the chart as its tag
   driver: ""
   # Images of the upstream sidecars
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1

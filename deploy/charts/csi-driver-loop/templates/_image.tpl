@@ -1,5 +1,5 @@
 {{- define "csi-driver-loop.image" }}
-{{- .Values.images.driver | default (printf "ghcr.io/csi-identity/csi-driver-loop:%s" .Chart.AppVersion) }}
+{{- .Values.images.driver | default (printf "local.invalid/csi-driver-loop:%s" .Chart.AppVersion) }}
 {{- end }}
 
 {{- define "csi-driver-loop.isBefore020" }}
