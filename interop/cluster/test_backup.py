@@ -46,6 +46,7 @@ HostKey {SERVER}/host
 AuthorizedKeysFile {SERVER}/user.pub
 PasswordAuthentication no
 PidFile none
+SetEnv PATH={SERVER}/bin:/usr/bin:/bin
 # Everybody may write to the cluster's /run.
 StrictModes no
 """
@@ -67,6 +68,16 @@ metadata: {{name: retained}}
 driver: {loop.NAME}
 deletionPolicy: Retain
 """
+# Shell scripts that replace the GNU programs of the server
+SYNCS_ALL = "exec /bin/sync"
+LACKS_FSYNC = 'case "$*" in *fsync*) echo "dd: unknown conversion fsync" >&2; exit 1; esac; exec /bin/dd "$@"'
+SERVERS = {
+    "GNU": {},
+    "uutils or FreeBSD": {"sync": SYNCS_ALL},
+    "BusyBox": {name: f'exec busybox {name} "$@"' for name in ("dd", "sync", "gzip", "tail")},
+    "without dd": {"dd": "exit 127"},
+    "NetBSD": {"sync": SYNCS_ALL, "dd": LACKS_FSYNC},
+}
 
 
 @pytest.fixture
@@ -117,6 +128,13 @@ def slow_link(operator, afterwards):
         return operator.hook(f'[ "$tool" = ssh ] || real() {{ {in_laptop} "$@"; }}')
 
     return limit
+
+
+def use_server(name):
+    shell(f"rm -rf {SERVER}/bin; mkdir -m 755 {SERVER}/bin")
+    for program, script in SERVERS[name].items():
+        (SERVER / "bin" / program).write_text(f"#!/bin/sh\n{script}\n")
+        (SERVER / "bin" / program).chmod(0o755)
 
 
 def free_pv(directory):
@@ -189,6 +207,38 @@ def test_a_cut_stream_is_not_blamed_on_free_space(operator):
             output = operator.run(f"{BACK_UP} --timeout=30s", 1)
         assert "a connection was cut" in output and "free space" not in output
         assert not list(ARCHIVES.iterdir()) and objects() == ONLY_THE_PVC
+
+
+def test_a_backup_succeeds_with_the_programs_of_each_server(operator):
+    create_data()
+    for name in SERVERS:
+        use_server(name)
+        output = operator.run(BACK_UP)
+        [archive] = ARCHIVES.iterdir()
+        assert shell(f"tar -xzOf {archive} ./file").strip() == "monday" and "records in" not in output, name
+        archive.unlink()
+
+
+# NetBSD's programs would need NetBSD's kernel: Linux keeps lost writes in its cache.
+@pytest.mark.parametrize("name", [name for name in SERVERS if name != "NetBSD"])
+def test_a_backup_fails_if_the_disk_of_the_server_loses_writes(operator, ssh_server, afterwards, name):
+    create("data", "loop", "32Mi")
+    wait_until_ready("data")
+    execute("data", "head -c 4000000 /dev/urandom >/data/file; sync")
+    use_server(name)
+
+    def on_server(script):
+        return cluster.output(["nsenter", f"--target={ssh_server.pid}", "--mount", "sh", "-ec", script])
+
+    # The filesystem accepts the whole archive, but the storage below it is full after 1 MiB.
+    storage = SERVER / "storage"
+    on_server(f"""mkdir {storage}; mount -t tmpfs tmpfs {storage}; truncate --size=64M {storage}/disk
+        mkfs.ext4 -q -O ^has_journal -E root_owner=64999:64999 {storage}/disk; mount -o loop {storage}/disk {ARCHIVES}
+        mount -o remount,size=$(($(df --output=used -B1 {storage} | tail -1) + 1048576)) {storage}""")
+    afterwards.callback(on_server, f"mount -o remount,size=128M {storage}; umount {ARCHIVES}; umount --lazy {storage}")
+    output = operator.run(BACK_UP, 1)
+    assert "cannot write the archive to the disk" in output and "verified" not in output
+    assert on_server(f"ls {ARCHIVES}").split() == ["lost+found"] and objects() == ["pod/data", *ONLY_THE_PVC]
 
 
 def test_an_unbound_pv_is_neither_copied_nor_changed(operator, old_archive, tmp_path):

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from harness import build, cluster, nodes
+from harness import build, cluster, loop, nodes
 from harness.cluster import DATA, LOCAL_PATH, NODE, WORK, api, kubectl, until
 from harness.local_path import BY_NAME, add_local_path_class
 from harness.loop_volume import (
@@ -116,6 +116,61 @@ def test_a_class_with_a_template_gets_only_a_volume_that_cannot_share_a_director
     assert (get("data"), policies()) == before and objects() == ["persistentvolumeclaim/data"]
     operator.run(f"{move} --class=local-path")
     finish_with_the_data(operator)
+
+
+def test_finish_keeps_a_retained_directory_that_another_pod_uses(operator, local_path):
+    add_local_path_class("shared", {"pathPattern": "default/data/", "allowUnsafePathPattern": "true"})
+    old = create_data("shared")
+    create("neighbour", "shared", "16Mi")
+    wait_until_ready("neighbour", seconds=120)
+    set_policy(old, "Retain")
+    with operator.release("7a94edef"):
+        operator.run(MOVE)
+    start_application()
+    output = operator.run(FINISH)
+    assert f"keeping the PV {old}" in output and "deleting" not in output
+    assert policies()[old] == "Retain" and "loop-volume" not in json.dumps(api(f"{VOLUMES}/{old}")["metadata"])
+    assert execute("neighbour", "cat /data/file") == execute("data", "cat /data/file") == "monday\n"
+    assert "no volume that is set aside" in operator.run(FINISH, 1)
+
+    # The kept PV still has the directory that this class would give to the PVC.
+    stop_application()
+    add_local_path_class("named", BY_NAME)
+    assert f"the directory of the PV {old}" in operator.run("move default/data --size=16Mi --class=named", 1)
+    operator.shell(re.findall("kubectl patch .*", output)[0])
+    until("the PV is deleted", lambda: old not in policies(), 120)
+
+
+def test_an_interrupted_finish_deletes_an_undone_copy_and_keeps_the_retained_pvs_of_others(operator, local_path):
+    add_local_path_class("retained", {}, "Retain")
+    old = create_data("local-path")
+    set_policy(old, "Retain")
+    operator.run("move default/data --size=16Mi --class=retained")
+    undone = pv()
+    for command in (UNDO, MOVE, UNDO, MOVE):
+        operator.run(command)
+    start_application()
+    for _ in operator.interruptions(FINISH):
+        assert policies()[old] == policies()[undone] == "Retain"
+    assert policies() == {old: "Retain", undone: "Retain", pv(): "Delete"}
+    assert not kubectl("get pv --selector loop-volume/state -o name") and len(list(LOCAL_PATH.glob("*/file"))) == 2
+    for name in (old, undone):
+        set_policy(name, "Delete")
+
+
+@pytest.mark.parametrize("owner", ["csi-driver-loop", "another driver"])
+def test_finish_deletes_a_retained_pv_only_of_csi_driver_loop(operator, owner):
+    old = create_data()
+    set_policy(old, "Retain")
+    operator.run(MOVE)
+    start_application()
+    # The handles of other drivers can also end with the name of their PV.
+    rename = f'case "$*" in *csi.driver*) real "$@" | sed "s/|{loop.NAME}|/|files.example.org|/"; exit; esac'
+    with operator.hook(rename if owner == "another driver" else ""):
+        operator.run(FINISH)
+    assert policies() == {pv(): "Delete"} | ({old: "Retain"} if owner == "another driver" else {})
+    for name in policies():
+        set_policy(name, "Delete")
 
 
 @pytest.mark.timeout(2400)

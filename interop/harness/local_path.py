@@ -10,8 +10,9 @@ FLAGS = ["--worker-threads=100", "--kube-client-qps=100000", "--kube-client-burs
 BY_NAME = {"pathPattern": "{{ .PVC.Namespace }}/{{ .PVC.Name }}/"}
 
 
-def add_local_path_class(name: str, parameters: dict[str, str]) -> None:
+def add_local_path_class(name: str, parameters: dict[str, str], policy: str = "Delete") -> None:
     fields = {"provisioner": "rancher.io/local-path", "volumeBindingMode": "WaitForFirstConsumer"}
+    fields["reclaimPolicy"] = policy
     api("/apis/storage.k8s.io/v1/storageclasses", {"metadata": {"name": name}, "parameters": parameters} | fields)
 
 
