@@ -39,7 +39,7 @@ pub(crate) struct ExplainCommand {
     /// Print the result in this format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: OutputFormat,
-    /// Call both roles' services, and report a missing declared service
+    /// Call both roles' services, if this one socket serves the whole driver
     #[arg(long)]
     one_socket: bool,
 }

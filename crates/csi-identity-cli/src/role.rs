@@ -26,8 +26,8 @@ pub(crate) fn resolve(flag: Option<RoleArg>, has_whole_driver: bool) -> Role {
 pub(crate) fn uncalled_services(role: Role) -> Option<&'static str> {
     Some(match role {
         Role::Unknown => {
-            "Not tested: the Node and Controller services. Add --role node, --role controller or \
-             --one-socket."
+            "Not tested: the Node and Controller services. Add --role node or --role controller, \
+             or --one-socket if this socket serves the whole driver."
         }
         Role::Node => "Not tested: the Controller service. Use --role controller on its socket.",
         Role::Controller => "Not tested: the Node service. Use --role node on its socket.",

@@ -66,7 +66,7 @@ pub(crate) struct VerifyCommand {
     /// Call the Controller service only at this socket, which --command gets in CSI_CONTROLLER_ENDPOINT
     #[arg(long, value_name = "ENDPOINT")]
     controller_endpoint: Option<Endpoint>,
-    /// Call both roles' services, and report a missing declared service
+    /// Call both roles' services, if this one socket serves the whole driver
     #[arg(long, conflicts_with = "controller_endpoint")]
     one_socket: bool,
     /// Start the driver with this shell command, and also check how it starts and stops

@@ -272,7 +272,7 @@ fn resizer(plugin: &Socket) -> Reaction {
     } else if plugin.controller.declares(ControllerRpc::ModifyVolume)? {
         Ok("modifies volumes")
     } else {
-        Err(EarlyOutcome::untested("depends on the Node service, which only --one-socket adds"))
+        Err(EarlyOutcome::untested("is needed only if the node plugin declares EXPAND_VOLUME"))
     }
 }
 
@@ -315,7 +315,7 @@ fn nomad(plugin: &Socket) -> Reaction {
         |error: EarlyOutcome| fails(format!("reports the driver as unhealthy: {}", error.text));
     response_within(30, &plugin.capabilities).map_err(unhealthy)?;
     if has_only_identity_calls {
-        return Err(EarlyOutcome::untested("needs --role or --one-socket, to call more services"));
+        return Err(EarlyOutcome::untested("needs --role, to call more services"));
     }
     if has_controller {
         response_within(30, &plugin.controller).map_err(unhealthy)?;

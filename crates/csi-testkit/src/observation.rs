@@ -198,10 +198,10 @@ impl NoAnswer<'_> {
     pub(crate) fn why_not_tested(&self) -> String {
         match (self.failure, self.rpc.split('/').next()) {
             (Failure::NotCalled, Some("Node")) => {
-                "needs --role node or --one-socket, to call the Node service".to_owned()
+                "needs --role node on the node plugin's socket".to_owned()
             }
             (Failure::NotCalled, Some("Controller" | "GroupController" | "SnapshotMetadata")) => {
-                "needs --role controller or --one-socket, to call the controller".to_owned()
+                "needs --role controller on the controller's socket".to_owned()
             }
             _ => self.to_string(),
         }

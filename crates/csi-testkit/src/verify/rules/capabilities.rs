@@ -471,7 +471,9 @@ fn expect_declared_if_served<T>(
         && !record.was_called()
         && !socket.capabilities.declares(service)?
     {
-        return not_tested("needs --command, to call a controller's undeclared services");
+        return not_tested(
+            "needs --command and the controller's socket, to call undeclared services",
+        );
     }
     if !is_implemented(record)? {
         let service = record.rpc.split('/').next().unwrap_or_default();

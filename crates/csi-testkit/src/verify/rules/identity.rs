@@ -101,7 +101,8 @@ pub(super) static RULES: &[Rule] = &[
         reason: "Callers get UNAVAILABLE or INTERNAL, and the upstream controller sidecars exit \
             when they lose their connection.",
         fix: "Look for a crash in the driver's log, and for timeouts in the settings of its \
-              server.",
+              server. If the socket serves only the node plugin or only the controller, pass that \
+              --role.",
         test: EachSocket(|socket| {
             expect_no_failure(socket.identity_failures(), |failure| {
                 matches!(failure, Failure::Lost(_))
