@@ -10,7 +10,7 @@ from harness import cluster, leftovers, loop, pages, status
 from harness.cluster import NODE, WORK, api, kubectl, shell
 from harness.machines import MACHINES
 from harness.nodes import check, create, join, until, wait_on, write
-from harness.objects import CSINODES, PODS, events_about, get, wait_for_event
+from harness.objects import CSINODES, PODS, events_about, get, is_registered, wait_for_event
 from harness.pools import PARENT, Disk, add_pools, wait_for_room
 from harness.processes import Failure
 from harness.workloads import CLONE, RESTORE, execute, take_snapshot
@@ -104,11 +104,30 @@ def test_a_pvc_on_an_overlay_waits_with_an_event_whose_advice_works():
     [message] = {it["message"] for it in events_about("data") if "overlay" in it["message"]}
     print(message)
     assert "XFS or ext4 disk" in message and get("data")["status"]["phase"] == "Pending"
-    assert status.status().returncode == 0
-    [advice] = re.findall("`helm upgrade RELEASE CHART (.*?)`", message)
+    assert is_registered(loop.NAME)
+    [advice] = re.findall("`helm upgrade RELEASE CHART --namespace NAMESPACE (.*?)`", message)
     upgrade(*advice.split())
     wait_on(NODE, "data")
     check("data", write("data"))
+
+
+def test_a_refused_expansion_shows_its_reason_and_stops_neither_its_pod_nor_other_pools():
+    shell(f"mount -t tmpfs tmpfs {PARENT}/fast; mkdir {PARENT}/fast/volumes")
+    Disk("slow").mount(NODE, "slow")
+    wait_for_room("fast", NODE)
+    create("old", NODE, "fast")
+    create("other", NODE, "slow")
+    wait_on(NODE, "old", "other")
+    checksum = write("old")
+    upgrade("--reuse-values", "--set=allowUnsafeFilesystem=false")
+    wait_for_room("fast")
+    for name, size in {"old": "500Gi", "other": "400Mi"}.items():
+        kubectl(f"patch pvc {name} --patch 'spec: {{resources: {{requests: {{storage: {size}}}}}}}'")
+        kubectl(f"wait --for=jsonpath={{.spec.capacity.storage}}={size} pv/{get(name)['spec']['volumeName']}")
+    kubectl("delete pod old-0")
+    until("the PVC shows the reason", lambda: "allowUnsafeFilesystem" in json.dumps(get("old")["status"]))
+    wait_on(NODE, "old")
+    check("old", checksum)
 
 
 def test_the_scheduler_prefers_a_node_whose_pool_is_on_a_disk():

@@ -173,6 +173,27 @@ async fn an_expansion_is_refused_while_another_pending_expansion_needs_the_free_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pending_expansion_in_a_class_without_capacity_takes_no_space_from_other_classes() {
+    let cluster = start_resizer("500Gi").await;
+    let class = json!({
+        "metadata": {"name": "unsafe"},
+        "provisioner": fake_driver::DRIVER_NAME,
+        "parameters": {"refusal": "the pool is on Btrfs"},
+    });
+    cluster.api.put("storageclasses", class);
+    cluster.api.patch(
+        "persistentvolumes",
+        "data",
+        &json!({"spec": {"storageClassName": "unsafe"}}),
+    );
+    cluster.run_controllers();
+    let is_pending = |name| resize_status_and_pv_size(&cluster, name).0 == "NodeResizePending";
+    eventually("the first expansion is left to the kubelet", || is_pending("data")).await;
+    put_bound_pvc_and_pv(&cluster, "more", "2Gi");
+    eventually("the second expansion is accepted", || is_pending("more")).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_expansion_that_exceeds_the_free_space_proceeds_after_the_user_lowers_the_requested_size()
  {
     let cluster = start_resizer("1Ti").await;

@@ -36,8 +36,8 @@ pub(super) fn refusal(
         };
         return Ok(Some(format!(
             "pool {pool}: {dir} is on {risk}; move the pool to an XFS or ext4 disk, or accept the \
-             risk with `helm upgrade RELEASE CHART --reuse-values --set allowUnsafeFilesystem=true` \
-             (without Helm, with the flag --allow-unsafe-filesystem)"
+             risk with `helm upgrade RELEASE CHART --namespace NAMESPACE --reuse-values \
+             --set allowUnsafeFilesystem=true` (without Helm, with --allow-unsafe-filesystem)"
         )));
     }
     Ok(None)

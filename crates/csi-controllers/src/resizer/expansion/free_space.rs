@@ -29,7 +29,7 @@ pub(super) async fn why_volume_cannot_grow(
     pv: &PersistentVolume,
     size: &Quantity,
 ) -> Result<Option<String>, ReconcileError> {
-    let ControllerContext { client, driver, driver_client, .. } = context;
+    let ControllerContext { client, driver, .. } = context;
     if !has_node_expansion(context).await? {
         return Ok(Some("the driver cannot expand volumes".to_owned()));
     }
@@ -37,25 +37,17 @@ pub(super) async fn why_volume_cannot_grow(
     if !driver.has_capability(ControllerCapability::GetCapacity) {
         return Ok(None);
     }
-    let class = match pv.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref()) {
-        Some(name) if !name.is_empty() => {
-            Api::<StorageClass>::all(client.clone()).get_opt(name).await?
-        }
-        _ => None,
-    };
     let query = ListParams::default().labels(&driver.ownership_selector());
     let local_pvs = Api::<PersistentVolume>::all(client.clone()).list(&query).await?.items;
-    let capacity = driver_client
-        .get_class_capacity(&class.unwrap_or_default(), driver.local_topology())
-        .await?;
     // The volume may be in another location than new volumes of its StorageClass, for example after
     // a pool was renamed. The kubelet will find out whether the volume can grow.
-    if capacity.no_capacity_reason.is_some() {
-        return Ok(None);
-    }
-    let mut free_bytes = capacity.max_volume_size();
+    let Some(mut free_bytes) = free_bytes_of_class(context, pv).await? else { return Ok(None) };
     for other_pv in local_pvs.iter().filter(|other_pv| other_pv.metadata.uid != pv.metadata.uid) {
-        free_bytes -= reserved_bytes(client, other_pv).await?;
+        let reserved = reserved_bytes(client, other_pv).await?;
+        // An expansion that was not checked can have any size, and may never finish.
+        if reserved > 0 && free_bytes_of_class(context, other_pv).await?.is_some() {
+            free_bytes -= reserved;
+        }
     }
     let actual_bytes = actual_size(pvc).and_then(quantity_to_bytes).unwrap_or_default();
     let needed_bytes = quantity_to_bytes(size).unwrap_or(i64::MAX) - actual_bytes;
@@ -66,6 +58,25 @@ pub(super) async fn why_volume_cannot_grow(
     // The message shows the free space rounded down to whole MiB.
     let free = bytes_to_quantity(free_bytes.max(0) >> 20 << 20).0;
     Ok(Some(format!("{needed} more needed, but only {free} free on {}", node.name)))
+}
+
+/// Returns the size of the largest new volume in the StorageClass of `pv`, or None if the driver
+/// names a reason why this node takes no volume of that class.
+async fn free_bytes_of_class(
+    context: &ControllerContext,
+    pv: &PersistentVolume,
+) -> Result<Option<i64>, ReconcileError> {
+    let ControllerContext { client, driver, driver_client, .. } = context;
+    let class = match pv.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref()) {
+        Some(name) if !name.is_empty() => {
+            Api::<StorageClass>::all(client.clone()).get_opt(name).await?
+        }
+        _ => None,
+    };
+    let capacity = driver_client
+        .get_class_capacity(&class.unwrap_or_default(), driver.local_topology())
+        .await?;
+    Ok(capacity.no_capacity_reason.is_none().then(|| capacity.max_volume_size()))
 }
 
 /// Calls NodeGetCapabilities, and returns whether the driver supports NodeExpandVolume.
