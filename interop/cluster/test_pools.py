@@ -95,7 +95,7 @@ def test_claims_get_the_right_disks_and_a_fault_stops_one_pool():
 
 
 def test_a_pvc_on_an_overlay_waits_with_an_event_whose_advice_works():
-    upgrade("--reuse-values", "--set=allowUnsafeFilesystem=null")
+    upgrade("--reuse-values", "--set=allowUnsafeFilesystem=false")
     layers = ",".join(f"{layer}dir={layer}" for layer in ("lower", "upper", "work"))
     shell(f"mkdir /run/layers; cd /run/layers; mkdir lower upper work; mount -t overlay -o {layers} top {PARENT}/fast")
     until("the pool is refused", lambda: "on an overlay" in kubectl("logs --namespace=kube-system daemonset/loop"))
