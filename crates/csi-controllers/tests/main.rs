@@ -50,6 +50,7 @@ mod shared_volumes;
 mod snapshots;
 mod source_protection;
 mod status_causes;
+mod stored_data;
 mod tenant_isolation;
 mod unfinished_volumes;
 mod webhooks;

@@ -35,4 +35,6 @@ pub(crate) mod moved_copy;
 pub(crate) mod observation;
 pub(crate) mod probe;
 pub(crate) mod records;
+#[cfg(test)]
+mod stored_data;
 pub(crate) mod verdict;

@@ -6,8 +6,8 @@ use std::net::TcpStream;
 
 use super::*;
 
-/// Starts a driver on a data directory with the volumes and snapshots that the first driver version
-/// (commit c74a3ae) has stored.
+/// Starts a driver on a data directory with the volumes and snapshots of `format-1.tar.gz`, which
+/// `stored/README.md` describes.
 async fn start_with_format_1() -> TestNode {
     let temp_dir = temp_dir();
     let data_dir = temp_dir.path().join("data");
@@ -23,7 +23,7 @@ async fn list_volume_ids(node: &mut TestNode) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_driver_lists_volumes_and_snapshots_that_the_oldest_driver_version_created() {
+async fn the_driver_lists_the_volumes_and_snapshots_of_format_1() {
     let mut node = start_with_format_1().await;
     let all = ["ext4", "raw", "restored", "thin", "xfs"].map(|name| format!("node-1/{name}"));
     assert_eq!(list_volume_ids(&mut node).await, all);
@@ -40,7 +40,7 @@ async fn the_driver_lists_volumes_and_snapshots_that_the_oldest_driver_version_c
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn volumes_that_the_oldest_driver_version_created_can_be_staged_and_still_have_their_data() {
+async fn volumes_of_format_1_can_be_staged_and_still_have_their_data() {
     let mut node = start_with_format_1().await;
     for (name, size, text) in [
         ("ext4", 16 * MIB, "ext4\n"),

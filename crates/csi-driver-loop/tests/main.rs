@@ -17,6 +17,7 @@ mod machine;
 mod node;
 mod pools;
 mod space;
+mod stored_data;
 
 use std::env;
 use std::ffi::OsStr;

@@ -18,6 +18,7 @@ mod machine;
 mod options;
 mod publishing;
 mod sources;
+mod stored_data;
 
 use std::cell::RefCell;
 use std::env;

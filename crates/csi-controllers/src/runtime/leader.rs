@@ -17,6 +17,8 @@
 
 mod election;
 mod restart_lock;
+#[cfg(test)]
+mod stored_data;
 
 use std::time::Duration;
 use std::{env, fs};
