@@ -108,7 +108,7 @@ impl Clones for Driver {
 #[tonic::async_trait]
 impl Snapshots for Driver {
     /// The parameters of a VolumeSnapshotClass. The driver defines no parameters, but accepts any,
-    /// so that classes from earlier versions keep working.
+    /// because existing classes may have some.
     type SnapshotParameters = HashMap<String, String>;
 
     async fn snapshot_id(&self, name: &str, _: &str, _: &Call) -> Result<Option<String>, Status> {

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use csi_node::{At, Tool, run, sector_size};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::host_mounts::PinnedPath;
 
@@ -124,15 +124,8 @@ fn run_mkfs(mkfs: &mut Command, image: &PinnedPath) -> Result<(), Status> {
 fn prepare_ext4_root(image: &PinnedPath) -> Result<(), Status> {
     let mut debugfs = Command::new("debugfs");
     debugfs.args(["-w", "-f", "-"]).arg(&**image);
-    match Tool::new(&mut debugfs).input(EXT4_ROOT_COMMANDS.as_bytes()).run() {
-        Ok(_) => Ok(()),
-        // Container images that were built for earlier versions may lack `debugfs`.
-        Err(error) if error.code() == Code::NotFound => {
-            tracing::warn!(error = error.message(), "only root can write to the new volume");
-            Ok(())
-        }
-        Err(error) => Err(image.rewrite_error(&error)),
-    }
+    let result = Tool::new(&mut debugfs).input(EXT4_ROOT_COMMANDS.as_bytes()).run();
+    result.map(drop).map_err(|error| image.rewrite_error(&error))
 }
 
 /// Creates an in-memory file with the given text, and returns a path that child processes can open.

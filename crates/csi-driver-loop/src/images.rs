@@ -265,32 +265,11 @@ impl ImageDir {
         metadata.modified().at(self.dir.display_path())
     }
 
-    /// Returns whether an earlier driver version may have crashed while it was copying an image.
-    /// The sign of that crash is an image file without a metadata file, because those versions
-    /// created the metadata file last.
-    ///
-    /// `is_first_start` is true if only earlier versions have used the pool so far. Call this
-    /// function before [`recover`](Self::recover), which removes unfinished image files.
-    pub(crate) fn has_unfinished_legacy_copy(&self, is_first_start: bool) -> Result<bool, Status> {
-        let is_unfinished_copy = |file: &String| {
-            if let Some(name) = file.strip_suffix(".img") {
-                // A crash of version 0.1.0 leaves such a file. The driver never removes the file,
-                // and the file can have other causes, so it counts only at the first start.
-                return is_first_start && is_absent(&self.file_path(name, "json"));
-            }
-            match parse_temporary_file_name(file) {
-                Some((name, "img.new")) => is_absent(&self.temporary_path(name, "json.new")),
-                _ => false,
-            }
-        };
-        Ok(self.file_names()?.iter().any(is_unfinished_copy))
-    }
-
     /// Finishes or undoes the operations that a crash has interrupted, and logs each unexpected
     /// file.
     ///
-    /// This function also makes the directory private, because earlier versions left it readable
-    /// for all users of the node.
+    /// This function also makes the directory private, because it may be readable for all users of
+    /// the node.
     pub(crate) fn recover(&self) -> Result<(), Status> {
         make_private(&self.dir);
         self.clean_up_temporary_files()?;
@@ -315,11 +294,7 @@ impl ImageDir {
     /// Removes the temporary files that interrupted calls have left in the directory, or finishes
     /// the work of those calls. A failure for one file is only logged.
     fn clean_up_temporary_files(&self) -> Result<(), Status> {
-        let mut files = self.file_names()?;
-        // In this order, an unfinished image is removed before its metadata file. After another
-        // crash, `has_unfinished_legacy_copy` would otherwise take the image for a legacy copy.
-        files.sort();
-        for file in files {
+        for file in self.file_names()? {
             let Some((name, extension)) = parse_temporary_file_name(&file) else { continue };
             tracing::info!(path = %self.dir.join(&file), "cleaning up after an interrupted call");
             if let Err(error) = self.clean_up_temporary_file(name, extension) {

@@ -199,7 +199,7 @@ impl OpenPool {
             index,
             dir,
         };
-        let has_legacy_freeze = pool.may_have_legacy_freeze()?;
+        pool.freezer.create_notes_dir();
         for kind in ImageKind::ALL {
             pool.images(kind).recover()?;
         }
@@ -215,7 +215,7 @@ impl OpenPool {
         pool.index.sync_interrupted_calls(observed.disk_record());
         pool.index.assume_own_writes(observed.disk_record());
         pool.make_images_private();
-        pool.recover_devices(observed, has_legacy_freeze)?;
+        pool.recover_devices(observed)?;
         pool.adopt_disk(observed)?;
         if let Some(reason) = &pool.filesystem_refusal {
             tracing::warn!(
@@ -318,7 +318,7 @@ impl OpenPool {
         self.commit()
     }
 
-    /// Makes the image files private, because earlier versions left them readable for all users.
+    /// Makes the image files private, because they may be readable for all users of the node.
     ///
     /// An image that another process has written is skipped, because `external_restore` would take
     /// the change of its mode for the end of a restore. Its directory is private in any case.

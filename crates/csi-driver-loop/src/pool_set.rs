@@ -144,8 +144,7 @@ impl PoolSet {
     /// not know.
     ///
     /// This is true while the pool is starting or another driver process has locked it. It is also
-    /// true if the pool's disk is missing and was last used by an old driver version, which saved
-    /// no list of images.
+    /// true if the pool's disk is missing and its record has no list of images.
     pub(crate) fn may_have_unlisted_images(&self, pool_name: &str) -> bool {
         let is_opening = self.all().any(|pool| {
             pool.name == pool_name

@@ -65,8 +65,8 @@ pub(crate) async fn wait_for_pools(
     }
 }
 
-/// Moves the provisioner's state files from the default pool, where earlier driver versions kept
-/// them, to the directory of the driver's CSI socket.
+/// Moves the provisioner's state files to the directory of the driver's CSI socket, if the default
+/// pool has any.
 ///
 /// That directory is on the kubelet's disk, so provisioning in other pools keeps working if the
 /// disk of the default pool fails.

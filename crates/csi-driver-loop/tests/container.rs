@@ -54,7 +54,7 @@ async fn node_publish_inside_a_container_makes_the_mount_flags_of_each_pod_take_
         assert_eq!(mount_flags(&reader), StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID);
         assert_eq!(mount_flags(&writer), StatVfsMountFlags::NOEXEC | StatVfsMountFlags::NOSUID);
 
-        // An earlier driver version has left the read-only mount writable on the host.
+        // The read-only mount is writable on the host.
         run("mount", &["-o", "remount,bind,rw", &reader]);
         node.kill();
         node.restart();

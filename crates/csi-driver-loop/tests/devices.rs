@@ -66,7 +66,7 @@ async fn a_volume_works_again_when_its_attached_image_is_moved_back() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_restart_detaches_an_unmounted_filesystem_but_not_a_raw_block_volume() {
+async fn unstaging_detaches_a_filesystem_that_was_attached_before_a_restart_without_autoclear() {
     let (mut node, block) = start_with_staged_block_volume().await;
     let request = create_request("pvc-2", 32 * MIB, mount_capability(""));
     let filesystem = node.create(request).await.unwrap();
@@ -74,6 +74,7 @@ async fn a_restart_detaches_an_unmounted_filesystem_but_not_a_raw_block_volume()
     attach_loop_device(&node.image(&filesystem)).await;
     assert_eq!(node.devices().len(), 2);
     restart(&mut node).await;
+    node.unstage(&filesystem).await.unwrap();
     wait_for("only the raw block volume is attached", || node.devices() == [node.device(&block)]);
 }
 

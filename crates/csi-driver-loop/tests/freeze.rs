@@ -97,21 +97,16 @@ async fn after_a_crash_during_a_snapshot_the_driver_unfreezes_the_volume_unless_
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn startup_thaws_a_volume_that_an_earlier_driver_version_left_frozen() {
+async fn startup_does_not_thaw_a_volume_that_another_program_has_frozen() {
     let mut node = TestNode::start().await;
     let (_, path) = create_staged_volume(&mut node, "ext4").await;
-    for is_earlier in [true, false] {
-        node.kill();
-        run("fsfreeze", &["--freeze", &path]);
-        fs::write(node.data_dir.join("snapshots/.monday.img.new"), "").unwrap();
-        if !is_earlier {
-            fs::write(node.data_dir.join("snapshots/.monday.json.new"), "").unwrap();
-        }
-        node.restart();
-        node.wait_until_ready().await;
-        wait_for_recovery(&node);
-        assert_eq!(thaw(&path), !is_earlier);
-    }
+    node.kill();
+    run("fsfreeze", &["--freeze", &path]);
+    fs::write(node.data_dir.join("snapshots/.monday.img.new"), "").unwrap();
+    node.restart();
+    node.wait_until_ready().await;
+    wait_for_recovery(&node);
+    assert!(thaw(&path));
 }
 
 #[tokio::test]

@@ -209,8 +209,6 @@ async fn delete_volume_fails_while_the_pool_is_not_configured_and_succeeds_once_
     pools.assert_not_deleted(&named, "the disk that pool fast had in").await;
     let disk = pools.sh("cat a/disk-id");
     assert!(pools.metrics().contains(&format!("csi_loop_pool_up{{pool=\"{}\"}} 0", disk.trim())));
-    // An earlier driver version needs this file after a rollback.
-    assert!(pools.sh("cat place-of-volumes").starts_with(&pools.node.path("data\n")));
 
     pools.node.data_dir = pools.node.temp_dir.path().join("new");
     pools.restart(&[]).await;
@@ -282,7 +280,7 @@ async fn calls_for_a_manually_removed_image_fail_until_delete_volume_or_the_conf
 #[tokio::test]
 async fn create_snapshot_fails_if_the_source_image_file_is_truncated_or_another_process_is_writing_it()
  {
-    // Earlier versions did not store the size in the metadata file.
+    // A metadata file may lack the size.
     for change in ["true", r#"echo '{"fs": null}' >data/volumes/one.json"#] {
         let mut pools = MultiPoolNode::start("true", &[]).await;
         let volume = pools.create("one", "").await.unwrap();
@@ -448,22 +446,54 @@ async fn no_volume_is_created_in_the_mount_point_of_an_unmounted_disk() {
     assert_eq!(pools.sh("find a"), "a\na/volumes\n");
 }
 
+/// Writes the file `place-of-volumes` for the disk that the default pool has now.
+fn write_place_file(pools: &MultiPoolNode) {
+    let record: serde_json::Value =
+        serde_json::from_str(&pools.sh("cat disks/$(cat data/disk-id)")).unwrap();
+    let lines = ["dir", "place"].map(|field| record[field].as_str().unwrap());
+    fs::write(pools.node.path("place-of-volumes"), lines.join("\n")).unwrap();
+}
+
+#[tokio::test]
+async fn place_of_volumes_is_removed_if_its_disk_has_a_record_and_is_never_written() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
+    pools.create("one", "").await.unwrap();
+    pools.node.kill();
+    write_place_file(&pools);
+    // The pool stays closed, so the driver saves no record.
+    pools.sh("mv data away");
+    pools.restart(&TWO_POOLS).await;
+    pools.sh("test ! -e place-of-volumes; mv away data");
+    pools.wait_for_metric(r#"up{pool="default"} 1"#);
+    pools.create("two", "").await.unwrap();
+    pools.sh("test ! -e place-of-volumes");
+}
+
+#[tokio::test]
+async fn place_of_volumes_stays_until_its_record_is_saved() {
+    let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &["fast=a"]).await;
+    pools.node.kill();
+    // A file in place of the directory `disks` makes every save fail.
+    pools.sh(r"rm -r data/* disks; touch disks; printf '%s\n/' $PWD/data >place-of-volumes");
+    pools.restart(&["fast=a"]).await;
+    pools.node.kill();
+    pools.sh("rm disks; test -e place-of-volumes");
+    pools.restart(&["fast=a"]).await;
+    pools.sh("test -e disks/_default; test ! -e place-of-volumes");
+}
+
 #[tokio::test]
 async fn create_volume_works_after_a_crash_even_if_an_outdated_state_file_says_that_an_empty_pool_has_volumes()
  {
     let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
-    let volume = pools.create("one", "").await.unwrap();
-    pools.sh("cp place-of-volumes saved");
-    pools.node.delete(&volume).await.unwrap();
     pools.node.kill();
-    pools.sh("mv saved place-of-volumes");
+    write_place_file(&pools);
     pools.restart(&TWO_POOLS).await;
     pools.create("one", "").await.unwrap();
 }
 
 #[tokio::test]
-async fn delete_volume_returns_unavailable_if_the_disk_that_an_older_driver_version_used_is_missing()
- {
+async fn delete_volume_returns_unavailable_if_the_disk_that_place_of_volumes_names_is_missing() {
     let mut pools = MultiPoolNode::start("mkdir -p a/volumes", &["fast=a"]).await;
     pools.node.kill();
     pools.sh(r"rm -r data/*; printf '%s\n/' $PWD/data >place-of-volumes");
@@ -472,7 +502,7 @@ async fn delete_volume_returns_unavailable_if_the_disk_that_an_older_driver_vers
     pools.assert_not_deleted(&old, "forget-disk _default` to continue without").await;
     pools.create("new", "fast").await.unwrap();
     assert_eq!(pools.sh("ls -A data"), "");
-    pools.sh("rm disks/_default place-of-volumes");
+    pools.sh("rm disks/_default");
     wait_for("the pool starts empty", || pools.metrics().contains(r#"up{pool="default"} 1"#));
 }
 
@@ -600,11 +630,11 @@ async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
 #[ignore = "needs root"]
 async fn a_thick_volume_reserves_its_size_again_only_if_overwriting_it_needs_new_blocks() {
     const SIZE: i64 = 64 * MIB;
-    // An earlier version has not recorded which images may share blocks.
-    let from_earlier_version = r#"echo '{"fs": null, "shares_blocks": true}' >a/volumes/one.json"#;
+    // This metadata does not say which images may share blocks.
+    let unknown_family = r#"echo '{"fs": null, "shares_blocks": true}' >a/volumes/one.json"#;
     for (fs_type, change, expected) in [
-        ("ext4", from_earlier_version, 1),
-        ("xfs", from_earlier_version, 2),
+        ("ext4", unknown_family, 1),
+        ("xfs", unknown_family, 2),
         ("btrfs", "true", 1),
         ("btrfs", "chattr -C a/volumes", 2),
     ] {

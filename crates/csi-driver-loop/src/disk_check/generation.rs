@@ -39,7 +39,7 @@ pub(crate) struct Generation {
     /// an empty directory that could be a mount point, and has never had an image.
     #[serde(default)]
     pub(crate) is_tentative: bool,
-    /// The node that has written this counter, or `None` if an earlier driver version has.
+    /// The node that has written this counter, or `None` if the file names no node.
     #[serde(default)]
     pub(crate) node: Option<String>,
     /// The counter that the disk had before `node` first wrote it, or `None` if it had no counter.

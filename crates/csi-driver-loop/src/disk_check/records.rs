@@ -14,8 +14,9 @@
 //! Other versions of the driver read these files, so the file names and JSON fields must not
 //! change.
 //!
-//! The CSI specification forbids files next to the socket, but earlier versions read the records
-//! there after a rollback. So the driver knowingly breaks the rule CSI-ID-174 of `verify`.
+//! The CSI specification forbids files next to the socket, but nodes have their records there, and
+//! no pool can hold the record of its own missing disk. So the driver knowingly breaks the rule
+//! CSI-ID-174 of `verify`.
 //!
 //! A record that cannot be saved stays in memory, because volumes must work while the kubelet's
 //! disk is full.
@@ -23,7 +24,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -37,12 +37,12 @@ use crate::images::ImageState;
 use crate::os_util::{FileVersion, is_absent, is_present, replace_file, to_absolute};
 use crate::pool_setting::PoolSetting;
 
-/// The name of the file in which old driver versions remember which disk has their volumes.
+/// The name of a file next to the socket, which says that the disk of the default pool has images.
+/// The driver converts the file into a [`DiskRecord`].
 ///
 /// The first line is the value of `--data-dir`, such as `/mnt/disk/data`. The second line is the
-/// same directory relative to the root of its filesystem, such as `/data`. The current version
-/// keeps the file while `--data-dir` has images, so that a rollback to an old version is safe.
-const LEGACY_FILE: &str = "place-of-volumes";
+/// same directory relative to the root of its filesystem, such as `/data`.
+const PLACE_FILE: &str = "place-of-volumes";
 const FAULTY_POOLS_FILE: &str = ".troubled";
 
 /// Stores what the node remembers about each disk, such as its ID and its list of images. Each disk
@@ -71,8 +71,7 @@ pub(crate) type ImageStates = BTreeMap<String, ImageState>;
 /// its change counter, and its list of images. With this description, the driver detects a missing
 /// disk or an outdated copy.
 ///
-/// Driver versions before 0.2.0 ignore `mount_point` and all later fields, and drop these fields
-/// when they save the description.
+/// A stored description may lack `mount_point` and all later fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct DiskRecord {
     pub(crate) node: String,
@@ -103,8 +102,7 @@ pub(crate) struct DiskRecord {
     /// in a file-by-file copy of the disk, so the driver can recognize a copy.
     #[serde(default, rename = "birth")]
     pub(crate) generation_file: Option<FileIdentity>,
-    /// The state of each image on the disk, or `None` if the disk was last used by an old driver
-    /// version, which saved no list of images.
+    /// The state of each image on the disk, or `None` if the file has no list of images.
     #[serde(default)]
     pub(crate) images: Option<ImageStates>,
     /// The last known state of each image that somebody other than the driver has removed or
@@ -217,11 +215,10 @@ impl RecordStore {
         records
     }
 
-    /// Updates the node's saved list of disks at startup. Adds the disk that an old driver version
-    /// has used, and removes each disk that has no images and whose directory is not in
-    /// `pool_dirs`.
+    /// Updates the node's saved list of disks at startup. Adds the disk that [`PLACE_FILE`] names,
+    /// and removes each disk that has no images and whose directory is not in `pool_dirs`.
     pub(crate) fn migrate_and_prune(&self, node: &str, pool_dirs: &[&Path]) {
-        self.import_legacy_file(node);
+        self.import_place_file(node);
         for KnownDisk { id, record } in self.all() {
             if !record.has_images && !pool_dirs.contains(&&*record.dir) {
                 self.retire(&id, &record);
@@ -290,14 +287,12 @@ impl RecordStore {
     pub(crate) fn write(&self, disk_id: Option<&str>, record: DiskRecord) {
         let mut cache = self.cache.lock();
         let name = record_file_name(disk_id, &record.pool);
-        if record.pool == DEFAULT_POOL {
-            self.update_legacy_file(&record);
-        }
         if !cache.contains_key(&name) {
             _ = remove_if_exists(&self.forgotten_file(&name));
         }
         let mut cached = CachedRecord { record: Arc::new(record), file_version: None };
         let result = self.save_record(&name, &mut cached);
+        let result = result.and_then(|()| self.remove_place_file_of(&cached.record.dir));
         let previous = cache.insert(name, cached);
         // Only the first of several failures in a row is logged.
         if previous.is_none_or(|previous| previous.file_version.is_some()) {
@@ -321,14 +316,9 @@ impl RecordStore {
     /// Removes a disk from the node's saved list of disks, and creates a file which says that the
     /// disk's volumes count as deleted. A running driver notices the change.
     pub(crate) fn forget(&self, disk_id: &str) -> io::Result<()> {
-        let record = self.cache.lock().remove(disk_id).map(|cached| cached.record);
-        let legacy_text = fs::read_to_string(self.legacy_file()).unwrap_or_default();
-        if let Some(record) = record
-            && let Some((legacy_dir, _)) = legacy_text.split_once('\n')
-            && record.dir == Path::new(legacy_dir)
-        {
-            // The driver writes the legacy file again if the directory has other images now.
-            remove_if_exists(&self.legacy_file())?;
+        let cached = self.cache.lock().remove(disk_id);
+        if let Some(cached) = cached {
+            self.remove_place_file_of(&cached.record.dir)?;
         }
         self.mark_forgotten(disk_id)?;
         remove_if_exists(&self.dir.join(disk_id))
@@ -381,23 +371,22 @@ impl RecordStore {
         }
     }
 
-    /// Adds the disk that an old driver version has noted in the file `place-of-volumes` to the
-    /// node's list of disks. Does nothing if the list already has that disk.
-    fn import_legacy_file(&self, node: &str) {
-        let legacy_text = fs::read_to_string(self.legacy_file()).unwrap_or_default();
-        let Some((dir, path_on_disk)) = legacy_text.split_once('\n') else { return };
-        let dir = to_absolute(dir.into());
+    /// Adds the disk that [`PLACE_FILE`] names to the node's list of disks, unless the list already
+    /// has that disk. The file is removed as soon as a saved record replaces it.
+    fn import_place_file(&self, node: &str) {
+        let Some((dir, path_on_disk)) = self.read_place_file() else { return };
         let is_recorded = self.all().iter().any(|KnownDisk { record, .. }| {
-            record.has_images && record.dir == dir && record.path_on_disk == Path::new(path_on_disk)
+            record.has_images && record.dir == dir && record.path_on_disk == path_on_disk
         });
         if is_recorded {
+            log_failure(&self.dir, self.remove_place_file_of(&dir));
             return;
         }
         let record = DiskRecord {
             node: node.to_owned(),
             pool: DEFAULT_POOL.to_owned(),
             dir,
-            path_on_disk: path_on_disk.into(),
+            path_on_disk,
             has_images: true,
             has_plain_ids: true,
             ..DiskRecord::default()
@@ -405,19 +394,19 @@ impl RecordStore {
         self.write(None, record);
     }
 
-    /// Writes the file `place-of-volumes`, from which an old driver version learns after a rollback
-    /// which disk has its volumes. `record` describes the disk of the default pool. Removes the
-    /// file if that disk has no images.
-    fn update_legacy_file(&self, record: &DiskRecord) {
-        let file = self.legacy_file();
-        if !record.has_images {
-            log_failure(&file, remove_if_exists(&file));
-            return;
-        }
-        let lines = [&record.dir, &record.path_on_disk].map(|path| path.as_os_str().as_bytes());
-        let text = lines.join(&b'\n');
-        if !fs::read(&file).is_ok_and(|old_text| old_text == text) {
-            log_failure(&file, save_file(&file, &text));
+    /// Returns the directory that [`PLACE_FILE`] names, and the path of that directory on its disk.
+    fn read_place_file(&self) -> Option<(PathBuf, PathBuf)> {
+        let text = fs::read_to_string(self.place_file()).ok()?;
+        let (dir, path_on_disk) = text.split_once('\n')?;
+        Some((to_absolute(dir.into()), path_on_disk.into()))
+    }
+
+    /// Removes [`PLACE_FILE`] if it names `dir`. An outdated file would bring its disk back at the
+    /// next start.
+    fn remove_place_file_of(&self, dir: &Path) -> io::Result<()> {
+        match self.read_place_file() {
+            Some((named_dir, _)) if named_dir == dir => remove_if_exists(&self.place_file()),
+            _ => Ok(()),
         }
     }
 
@@ -443,8 +432,8 @@ impl RecordStore {
         self.dir.join(format!(".confirmed-{pool}"))
     }
 
-    fn legacy_file(&self) -> PathBuf {
-        self.dir.with_file_name(LEGACY_FILE)
+    fn place_file(&self) -> PathBuf {
+        self.dir.with_file_name(PLACE_FILE)
     }
 }
 

@@ -173,7 +173,7 @@ fn stale_copy_reason(observed: &DiskObservation) -> Option<String> {
     {
         return Some(uncertain_reason("has the generation file of another disk"));
     }
-    // Versions before 0.2.0 recorded no generation, and a full disk may have no generation file.
+    // A record may have no generation, and a full disk may have no generation file.
     let record = observed.disk_record().filter(|record| record.generation_file.is_some())?;
     let Some(generation) = &observed.generation else {
         return Some(uncertain_reason("has no generation file"));
@@ -366,7 +366,7 @@ mod tests {
     const IMAGE_UNFINISHED: Change = |_, record| {
         record.as_mut().unwrap().images = Some([(IMAGE_KEY.into(), ImageState::Incomplete)].into());
     };
-    const OLD_VERSION: Change = |_, record| {
+    const MINIMAL_RECORD: Change = |_, record| {
         let record = record.as_mut().unwrap();
         record.mount_point = None;
         record.generation = 0;
@@ -383,8 +383,8 @@ mod tests {
             ("after a reboot into another kernel", &[IMAGE_ATTACHED, NO_CREATION_TIME], "accepted"),
             ("as another pool", &[OTHER_POOL], "accepted"),
             ("on a new node", &[NEW_NODE], "accepted"),
-            ("after a rollback", &[OLD_VERSION, OLDER_GENERATION], "accepted"),
-            ("from an earlier version", &[OLD_VERSION, NO_GENERATION], "accepted"),
+            ("a record without a generation", &[MINIMAL_RECORD, OLDER_GENERATION], "accepted"),
+            ("no generation anywhere", &[MINIMAL_RECORD, NO_GENERATION], "accepted"),
             ("a blank disk", &[BLANK], "accepted"),
             ("another disk", &[OTHER_DISK], "accepted"),
             ("a current copy", &[FILE_COPY], "accepted"),
@@ -454,7 +454,7 @@ mod tests {
                 &[FILE_COPY, OLDER_GENERATION, UNMOUNTED, WAS_BIND_MOUNTED, IN_A_CONTAINER],
                 "stale",
             ),
-            ("the same from an earlier version", &[FILE_COPY, UNMOUNTED, OLD_VERSION], "missing"),
+            ("the same with a minimal record", &[FILE_COPY, UNMOUNTED, MINIMAL_RECORD], "missing"),
             (
                 "the old files of another pool's disk under a late disk",
                 &[LATE_SECOND_DISK, OTHER_POOL, FILE_COPY, OTHER_IMAGE, UNMOUNTED],

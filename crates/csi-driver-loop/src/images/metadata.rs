@@ -17,15 +17,15 @@ use crate::filesystem::FsType;
 pub(crate) struct ImageMetadata {
     /// The filesystem in the image, or `None` for a raw block volume.
     pub(crate) fs: Option<FsType>,
-    /// The expected size of the image file in bytes. A shorter file counts as truncated. Earlier
-    /// driver versions do not write or update this field, so the file may be longer.
+    /// The expected size of the image file in bytes. A shorter file counts as truncated. The
+    /// field may be missing or predate an expansion, so the file may be longer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) min_size: Option<u64>,
     /// Whether the volume was created for ReadWriteOncePod.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) single_pod: bool,
-    /// The mount options of the volume's StorageClass. The value is `None` for snapshots, and for
-    /// volumes that earlier versions have created.
+    /// The mount options of the volume's StorageClass. The value is `None` for snapshots, and if
+    /// the options are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) mount_options: Option<Vec<String>>,
     /// Whether the image allocates disk space only when data is written.
@@ -36,9 +36,8 @@ pub(crate) struct ImageMetadata {
     pub(crate) source: Option<ImageSource>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) created: Option<SystemTime>,
-    /// The free space in bytes that driver versions before 0.2.0 keep reserved because this image
-    /// shares disk blocks with its source. The current version still writes this field, so that a
-    /// rollback is safe.
+    /// A value above 0 marks the image as a reflink, like `shares_blocks`. The driver only reads
+    /// and keeps the value.
     #[serde(default)]
     pub(crate) reserved: u64,
     /// Whether the volume was created as a raw block volume, and its user has since formatted it.
@@ -78,7 +77,6 @@ impl ImageMetadata {
     /// Records that this new image is a reflink of `source`, and so shares disk blocks with it.
     pub(crate) fn mark_as_reflink_of(&mut self, source: &Image) {
         self.shares_blocks = true;
-        self.reserved = if source.metadata.thin && self.thin { 0 } else { source.size };
         self.family = Some(source.metadata.family(&source.name).to_owned());
     }
 
@@ -95,8 +93,8 @@ impl ImageMetadata {
         }
     }
 
-    /// Returns whether the image is a reflink from an earlier driver version, which did not record
-    /// the group of images that share disk blocks.
+    /// Returns whether the image is a reflink whose metadata does not name the group of images
+    /// that share disk blocks.
     pub(crate) fn has_unknown_family(&self) -> bool {
         self.family.is_none() && (self.shares_blocks || self.reserved > 0)
     }

@@ -36,7 +36,7 @@ pub(crate) fn is_turned_off(device: LoopDevice) -> bool {
 /// keep the 0 for the next file that any program attaches.
 ///
 /// If another program takes the device before this function has replaced it, that program gets no
-/// discards. This also applies to an earlier version of the driver after a rollback.
+/// discards.
 pub(crate) fn restore(device: LoopDevice) {
     for attempt in 1..=10 {
         if !device.is_free() || !is_turned_off(device) {

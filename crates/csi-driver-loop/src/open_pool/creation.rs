@@ -46,7 +46,7 @@ impl OpenPool {
         // After RESOURCE_EXHAUSTED, the snapshotter would not let the VolumeSnapshot be deleted.
         self.check_filesystem_is_allowed().map_err(Status::failed_precondition)?;
         check_thin_size(new.size, new.metadata.thin && kind == ImageKind::Volume)?;
-        // IDs in the default pool contain no disk ID, because earlier versions expect that form.
+        // IDs in the default pool contain no disk ID, like the handles of its existing PVs.
         if self.name != DEFAULT_POOL {
             let Some(disk_id) = self.identity.disk_id() else {
                 let reason = format!("cannot write to pool {}", self.name);

@@ -47,7 +47,6 @@ const THIN_ATTACH_ATTEMPTS: usize = 8;
 struct VolumeSummary {
     name: String,
     is_thick: bool,
-    has_filesystem: bool,
 }
 
 impl OpenPool {
@@ -151,28 +150,9 @@ impl OpenPool {
         self.freezer.thaw_all_for_shutdown(self.images(ImageKind::Volume));
     }
 
-    /// Returns whether an earlier driver version may have crashed during a snapshot or clone, and
-    /// left the filesystem of a volume frozen.
-    ///
-    /// The function also creates the directory `freezes`. The current version lists its frozen
-    /// volumes there, but earlier versions did not.
-    pub(super) fn may_have_legacy_freeze(&self) -> Result<bool, Status> {
-        let is_first_start = self.freezer.create_notes_dir();
-        let [in_volumes, in_snapshots] =
-            ImageKind::ALL.map(|kind| self.images(kind).has_unfinished_legacy_copy(is_first_start));
-        Ok(in_volumes? || in_snapshots?)
-    }
-
     /// Takes over the loop devices that a previous driver process has attached for this pool, and
     /// unfreezes the filesystems that a crashed driver has left frozen.
-    ///
-    /// `has_legacy_freeze` says whether the crashed driver may be an earlier version, which did not
-    /// list its frozen volumes. The function then unfreezes all attached volumes.
-    pub(super) fn recover_devices(
-        &self,
-        observed: &DiskObservation,
-        has_legacy_freeze: bool,
-    ) -> Result<(), Status> {
+    pub(super) fn recover_devices(&self, observed: &DiskObservation) -> Result<(), Status> {
         let devices = AttachedDevices::read();
         for volume in self.volume_summaries() {
             let image = self.volume_path(&volume.name);
@@ -183,20 +163,6 @@ impl OpenPool {
             if volume.is_thick {
                 self.thick_volumes.add(&volume.name, &image, device);
             }
-            // An earlier version has attached this filesystem volume, and may not have mounted it
-            // yet. Raw block volumes stay attached until they are unstaged.
-            if volume.has_filesystem
-                && !device.is_autoclear()
-                && let Err(error) = device.detach()
-            {
-                // One volume must not keep the pool's other volumes from working.
-                let error = error.message();
-                tracing::warn!(volume = volume.name, error, "cannot detach volume");
-            }
-            if has_legacy_freeze && let Err(error) = self.freezer.thaw_without_note(&image, device)
-            {
-                tracing::warn!(%image, error = error.message(), "cannot thaw the filesystem");
-            }
         }
         self.mark_replaced_volumes(observed, &devices);
         for image in self.freezer.images_with_notes(self.images(ImageKind::Volume)) {
@@ -205,15 +171,14 @@ impl OpenPool {
         Ok(())
     }
 
-    /// Returns the name of each volume in the pool, whether the volume is thick, and whether it has
-    /// a filesystem. A volume with a damaged metadata file counts as a thin raw block volume.
+    /// Returns the name of each volume in the pool, and whether the volume is thick. A volume with
+    /// a damaged metadata file counts as thin.
     fn volume_summaries(&self) -> Vec<VolumeSummary> {
         let summaries = self.index.map_images(|kind, entry, _| {
             let metadata = entry.metadata.as_ref();
             (kind == ImageKind::Volume).then(|| VolumeSummary {
                 name: entry.name.clone(),
                 is_thick: metadata.is_some_and(|metadata| !metadata.thin),
-                has_filesystem: metadata.is_some_and(|metadata| metadata.fs.is_some()),
             })
         });
         summaries.into_iter().flatten().collect()

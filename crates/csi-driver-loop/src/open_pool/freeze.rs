@@ -86,13 +86,10 @@ impl Freezer {
     }
 
     /// Creates the pool's directory `freezes`, in which the driver lists the volumes that it has
-    /// frozen. Returns true if the directory did not exist, which means that this driver version
-    /// has never used the pool.
-    pub(super) fn create_notes_dir(&self) -> bool {
-        let is_new = is_absent(&self.notes_dir);
+    /// frozen.
+    pub(super) fn create_notes_dir(&self) {
         // If the disk is full, the first copy tries again.
         let _ = fs::create_dir(&self.notes_dir);
-        is_new
     }
 
     /// Returns the image paths of the volumes that the driver has possibly frozen and not yet
@@ -144,16 +141,6 @@ impl Freezer {
         for image in self.images_with_notes(volumes) {
             tracing::warn!(%image, "the filesystem may stay frozen until the driver runs again");
         }
-    }
-
-    /// Thaws a volume, no matter which program has frozen it. This is for a crash of an earlier
-    /// driver version, which did not list the volumes that it froze.
-    pub(super) fn thaw_without_note(
-        &self,
-        image: &PinnedPath,
-        device: LoopDevice,
-    ) -> Result<(), Status> {
-        self.open_without_lock(image)?.unfreeze(device).map(drop)
     }
 
     fn open_without_lock(&self, image: &PinnedPath) -> Result<LockedImage, Status> {
@@ -251,11 +238,9 @@ impl LockedImage {
             Ok(note) => !note.is_empty() && note != self.freeze_counters(device),
             Err(error) => error.kind() != ErrorKind::NotFound,
         };
-        Ok(is_frozen_by_driver && self.unfreeze(device)?)
-    }
-
-    /// Unfreezes the volume's filesystem, whoever has frozen it. Returns whether it was frozen.
-    fn unfreeze(&self, device: LoopDevice) -> Result<bool, Status> {
+        if !is_frozen_by_driver {
+            return Ok(false);
+        }
         let Some(mount_point) = find_writable_mount(device)? else { return Ok(false) };
         self.run_fsfreeze("--unfreeze", &mount_point, "Invalid argument")
     }

@@ -154,7 +154,7 @@ impl AbsentDisk<'_> {
         let is_recorded = self.record.image_state(key).is_some();
         match id.disk {
             Some(disk_id) => self.id == disk_id || is_recorded,
-            // A record from an earlier version has no image names, so its disk may have any image.
+            // If the record has no list of images, its disk may have any image.
             None => self.record.has_plain_ids && (self.record.images.is_none() || is_recorded),
         }
     }
@@ -167,7 +167,7 @@ mod tests {
     const KEY: &str = "volumes/one";
 
     /// Returns the node's saved description of a disk that has one image with the given name and
-    /// state. For `None`, the description has no list of images, as from an old driver version.
+    /// state. For `None`, the description has no list of images.
     fn record_with(image: Option<(&str, ImageState)>) -> DiskRecord {
         let images = image.map(|(key, state)| [(key.to_owned(), state)].into());
         DiskRecord { has_images: true, has_plain_ids: true, images, ..DiskRecord::default() }
@@ -179,7 +179,7 @@ mod tests {
         let in_use = record_with(Some((KEY, ImageState::Attached)));
         let creating = record_with(Some((KEY, ImageState::Incomplete)));
         let has_other_image = record_with(Some(("volumes/two", ImageState::Attached)));
-        let from_earlier_version = record_with(None);
+        let without_image_list = record_with(None);
         let absent = |record| SearchResults {
             absent_disks: vec![AbsentDisk { id: "fast-1", record, reason: "absent".into() }],
             ..SearchResults::default()
@@ -220,8 +220,8 @@ mod tests {
             ("half created there", absent(&creating), ["unknown", "unknown"]),
             ("not on the absent disk", absent(&has_other_image), ["gone", "unknown"]),
             (
-                "recorded by an earlier version",
-                absent(&from_earlier_version),
+                "recorded without a list of images",
+                absent(&without_image_list),
                 ["unknown", "unknown"],
             ),
             ("saved from the absent disk", with_copy(100, absent(&has_image)), ["found", "found"]),

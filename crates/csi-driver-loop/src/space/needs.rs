@@ -35,8 +35,8 @@ pub(crate) enum CopyOnWrite {
     #[default]
     WhileShared,
     /// Overwriting may need new blocks at any time. This applies on Btrfs unless copy-on-write is
-    /// turned off (`chattr +C`). It also applies to a reflink copy from an earlier driver version,
-    /// because the driver does not know which images share its blocks.
+    /// turned off (`chattr +C`). It also applies to a reflink copy whose metadata does not say
+    /// which images share its blocks.
     Always,
 }
 
