@@ -28,8 +28,6 @@ VALUES = {
     "pools.default=/mnt/fast": "pools.default: this is the name of the pool in dataDir",
     "pools.a=/mnt/a,pools.b=/mnt/a/": "pools.b: /mnt/a is also the directory of pools.a",
     f"pools.a={DATA}": f"pools.a: {DATA} is also the directory of dataDir",
-    "pools.a=/mnt/a,images.driver=csi-driver-loop:0.1.1": "pools: the image of 0.1.1 has no pools",
-    "logLevel=debug,images.driver=csi-driver-loop:0.1.1": "logLevel: images before 0.2.0 support only info",
     "storageClass.pool=a": 'storageClass.pool: expected one of default, got "a"',
     "pools.a=/mnt/a,storageClasses.b.pool=b": 'storageClasses.b.pool: expected one of default, a, got "b"',
     "storageClasses.loop.thin=true": "storageClasses.loop: storageClass.name has this name too",
@@ -47,14 +45,13 @@ SECOND = {
     "snapshotClass.name=second": "VolumeSnapshotClass loop belongs to release loop",
     f"dataDir={DATA}/second": f"another installation has its volumes in {DATA} on the same nodes",
 }
-MIRRORED = "--set=images.driver=mirror.example.org/csi-driver-loop:v0.1.0"
-# `--reuse-values` from an older release leaves the values unset.
+# `--reuse-values` leaves a value unset if the installed chart lacks it.
 UNSET = "--set=publishIdentity=null,gateOnReadiness=null,startupTaint=null"
-NEWER_KEYS = ["pools", "storageClasses", "monitoring", "imagePullSecrets", "resources", "sidecarResources", "labels"]
-NEWER_KEYS += ["annotations", "podLabels", "podAnnotations", "priorityClassName", "storageClass.pool"]
-NEWER_KEYS += ["followHostMounts", "allowUnsafeFilesystem"]
-NEWER_KEYS += [f"{name}.{key}" for name in ("storageClass", "snapshotClass") for key in ("labels", "annotations")]
-NEWER_KEYS += ["storageClass.mountOptions", "storageClass.allowedTopologies"]
+OPTIONAL_KEYS = ["pools", "storageClasses", "monitoring", "imagePullSecrets", "resources", "sidecarResources", "labels"]
+OPTIONAL_KEYS += ["annotations", "podLabels", "podAnnotations", "priorityClassName", "storageClass.pool"]
+OPTIONAL_KEYS += ["followHostMounts", "allowUnsafeFilesystem"]
+OPTIONAL_KEYS += [f"{name}.{key}" for name in ("storageClass", "snapshotClass") for key in ("labels", "annotations")]
+OPTIONAL_KEYS += ["storageClass.mountOptions", "storageClass.allowedTopologies"]
 # The directories of pools, and what the driver mounts for them
 POOL_MOUNTS = {
     "/mnt/fast /mnt/slow/ /srv/big": ["/mnt", "/srv"],
@@ -72,25 +69,24 @@ def test_ready_without_snapshots_and_with_them():
     kubectl("get volumesnapshotclass loop")
 
 
-def test_oldest_image_gets_the_sidecars():
-    assert "--controllers" not in template(MIRRORED)
+@pytest.mark.parametrize("image", ["mirror/loop:latest", "mirror/loop:0.1.0", "mirror:5000/loop@sha256:0a"])
+def test_the_image_changes_nothing_else(image):
+    values = "--set=pools.a=/mnt/a,logLevel=debug,allowUnsafeFilesystem=true"
+    expected = re.sub("image: .*", f"image: {image}", template(values))
+    assert template(values, f"--set=images.driver={image}") == expected
 
 
-@pytest.mark.parametrize(
-    "option",
-    [MIRRORED, MIRRORED.replace("0.1.0", "0.1.1"), "--set=sidecars=true", UNSET],
-    ids=["0.1.0", "0.1.1", "sidecars", "unset"],
-)
+@pytest.mark.parametrize("option", ["--set=sidecars=true", UNSET], ids=["sidecars", "unset"])
 def test_identity_is_not_published(option):
     manifest = template(option)
     assert not any(it in manifest for it in ("--publish-identity", "--gate-on-readiness"))
     assert not re.search(r"\[csinodes\]\s+verbs: .*patch", manifest)
 
 
-def test_unsafe_filesystems_are_allowed_only_by_the_value_and_only_for_images_that_know_the_flag():
+def test_unsafe_filesystems_are_allowed_only_by_the_value():
     flag, value = "--allow-unsafe-filesystem", "--set=allowUnsafeFilesystem=true"
     assert flag in template(value)
-    assert flag not in template() + template(value, MIRRORED)
+    assert flag not in template()
 
 
 def test_scheduling_field_only_where_kubernetes_knows_it():
@@ -121,23 +117,16 @@ def test_oldest_kubernetes():
     expect_refusal("chart requires kubeVersion", "template", "loop", CHART, "--kube-version=1.23.17")
 
 
-def test_values_of_older_releases_give_the_same_objects():
+def test_missing_values_give_the_same_objects():
     for sidecars in ("--set=sidecars=true", "--set=sidecars=false"):
         options = [sidecars, loop.WITH_SNAPSHOTS]
-        assert template(*options, *(f"--set={key}=null" for key in NEWER_KEYS)) == template(*options)
+        assert template(*options, *(f"--set={key}=null" for key in OPTIONAL_KEYS)) == template(*options)
 
 
 @pytest.mark.parametrize(
-    ("values", "expected"),
-    [
-        ("pools.a=/data", {"host-proc"}),
-        ("images.driver=mirror:5000/loop:v0.2.1@sha256:0a", {"host-proc"}),
-        ("images.driver=mirror/loop:latest", {"host-proc", "data"}),
-        ("images.driver=mirror/loop:0.1.2", {"data"}),
-        ("followHostMounts=false", {"data"}),
-    ],
+    ("values", "expected"), [("pools.a=/data", {"host-proc"}), ("followHostMounts=false", {"data"})]
 )
-def test_only_images_that_may_need_it_mount_the_data_directory(values, expected):
+def test_the_data_directory_is_mounted_only_without_the_nodes_proc(values, expected):
     pod = pod_of(objects(f"--set={values}"))["spec"]
     assert {it["name"] for it in pod["volumes"]} - {"kubelet", "plugin", "dev"} == expected
 

@@ -35,7 +35,6 @@ WANTED = {
     r"original afterwards metadata finalizers.*cloning-protection": "a claim is free again when its clone is complete",
     r"annotations csi-identity/(volume-handle|attachment-uid): None": "a VolumeAttachment records its disk, and its own UID",
     r"small events": "no event says that a volume is being created when the claim is smaller than its source",
-    r"capacities.*DaemonSet.*\| .*Pod": "capacities go with the pod, and so with a removed node",
     r"expand impossible .*OUT_OF_RANGE: the volume needs": "an error is its gRPC code and message, without the words of Go",
     r"wrong calls in five seconds: 1 \| [2-4]$": "INVALID_ARGUMENT gets the ordinary backoff, as a Secret may be corrected",
     r"slow_and_restarted left: 1 \| 0": "a restart while a volume is created leaves nothing behind",

@@ -28,7 +28,7 @@ followHostMounts: true
 keepFree: 20
 
 # Allow new volumes, snapshots and expansions in pools on Btrfs, tmpfs, ramfs or an overlay, which can lose data. Test
-# clusters such as k3d need this. Driver images before 0.2.0 accept any filesystem.
+# clusters such as k3d need this.
 allowUnsafeFilesystem: false
 
 # The driver, pool, fsType, thin and reclaimPolicy of a StorageClass are immutable. To change them, also choose a new
@@ -95,8 +95,8 @@ hostPID: true
 seLinux: false
 
 # Run the upstream sidecars next to the driver. Use them for a comparison, or if a privileged container must not have
-# access to the API server. The sidecars need many times the driver's memory. Driver images of version 0.1.0 always need
-# them. With the sidecars, publishIdentity, gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.
+# access to the API server. The sidecars need many times the driver's memory. With the sidecars, publishIdentity,
+# gateOnReadiness, preventPodSchedulingIfMissing and hostPID have no effect.
 #
 # With the sidecars, the snapshot-controller also needs the flag --enable-distributed-snapshotting. That flag makes it
 # list nodes, which its default RBAC permissions do not allow. Grant the permission before you add the flag. Otherwise,
@@ -108,7 +108,7 @@ seLinux: false
 sidecars: false
 
 # Level of the driver's log: error, info or debug. With debug, the driver logs the request of each storage call, without
-# its secrets. Driver images before 0.2.0 support only info.
+# its secrets.
 logLevel: info
 
 # docs/guides/monitoring.md has the steps, and docs/reference/alerts.md explains the alerts. The PodMonitor and the

@@ -9,18 +9,11 @@
 {{- toJson $pools }}
 {{- end }}
 
-{{- /* Whether the driver gets the node's /proc, through which it opens the pools on the node. The values of older
-releases lack the key, and images before 0.2.0 cannot do that. */}}
+{{- /* Whether the driver gets the node's /proc, through which it opens the pools on the node. Otherwise the container
+mounts dataDir and the pools, which keeps a disk in use after the node has unmounted it. With `--reuse-values`, the key
+may be missing. */}}
 {{- define "csi-driver-loop.followsHost" }}
-{{- $old := include "csi-driver-loop.isBefore020" . }}
-{{- if and (dig "followHostMounts" true .Values.AsMap) (not $old) }}yes{{ end }}
-{{- end }}
-
-{{- /* Whether the container mounts dataDir and the pools. Such a mount keeps a disk in use after the node has unmounted
-it, so only images get it that may be older than 0.2.0. */}}
-{{- define "csi-driver-loop.mountsPools" }}
-{{- $versioned := regexMatch ":v?[0-9]+\\.[0-9]+\\.[0-9]+([^0-9./][^/]*)?$" (include "csi-driver-loop.image" .) }}
-{{- if not (and $versioned (include "csi-driver-loop.followsHost" .)) }}yes{{ end }}
+{{- if dig "followHostMounts" true .Values.AsMap }}yes{{ end }}
 {{- end }}
 
 {{- /* What such a container mounts for the pools, as a JSON list. A mount of a pool's own directory would create it on

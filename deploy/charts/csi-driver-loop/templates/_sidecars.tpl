@@ -1,35 +1,22 @@
-{{- /* The sidecars of Kubernetes, which do the same as `--controllers`. Images of 0.1.0 need them, also in
-other registries and with a digest. */}}
-{{- define "sidecars" }}
-{{- if or .Values.sidecars (regexMatch ":v?0\\.1\\.0([^0-9.].*)?$" (include "csi-driver-loop.image" .)) }}yes{{ end }}
-{{- end }}
-
 {{- /* While pods with sidecars are replaced, those that are left need their rights. */}}
 {{- define "sidecars.exist" }}
 {{- $old := lookup "apps/v1" "DaemonSet" .Release.Namespace .Release.Name }}
-{{- if or (include "sidecars" .) (contains "--csi-address=" (toJson $old)) }}yes{{ end }}
+{{- if or .Values.sidecars (contains "--csi-address=" (toJson $old)) }}yes{{ end }}
 {{- end }}
 
 {{- define "sidecars.containers" }}
-{{- /* The images record their PVC or VolumeSnapshot, for the metrics and for `recover-volumes`. */}}
-{{- $recordsNames := not (include "csi-driver-loop.isBefore020" .) }}
 - name: provisioner
   image: {{ .Values.images.provisioner }}
   args:
     - --csi-address=/csi/csi.sock
     - --node-deployment
-    {{- if $recordsNames }}
+    {{- /* The images record their PVC or VolumeSnapshot, for the metrics and for `recover-volumes`. */}}
     - --extra-create-metadata
-    {{- end }}
     - --strict-topology
     - --immediate-topology=false
     - --enable-capacity
-    {{- /* The provisioner cannot take capacities over from the DaemonSet, which owned them in older releases. */}}
-    {{- $old := lookup "apps/v1" "DaemonSet" .Release.Namespace .Release.Name }}
-    {{- if or (not $old) (contains "--capacity-ownerref-level=0" (toJson $old)) }}
     # The capacities of a node belong to the pod, and go with it when the node is removed.
     - --capacity-ownerref-level=0
-    {{- end }}
     # By default, it creates no more than five volumes a second.
     - --kube-api-qps=50
     - --kube-api-burst=100
@@ -68,9 +55,7 @@ other registries and with a digest. */}}
   args:
     - --csi-address=/csi/csi.sock
     - --node-deployment
-    {{- if $recordsNames }}
     - --extra-create-metadata
-    {{- end }}
   env:
     - name: NODE_NAME
       valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

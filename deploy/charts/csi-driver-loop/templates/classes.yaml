@@ -10,7 +10,7 @@ provisioner: {{ $.Values.driverName }}
 parameters:
   csi.storage.k8s.io/fstype: {{ .fsType }}
   thin: {{ .thin | quote }}
-  {{- /* Older images refuse the parameter, and existing classes cannot get it. */}}
+  {{- /* Existing classes of the default pool lack the parameter, and parameters are immutable. */}}
   {{- if ne .pool "default" }}
   pool: {{ .pool | quote }}
   {{- end }}

@@ -1,6 +1,5 @@
 {{- $pools := include "csi-driver-loop.pools" . | fromJson }}
 {{- $followsHost := include "csi-driver-loop.followsHost" . }}
-{{- $mountsPools := include "csi-driver-loop.mountsPools" . }}
 {{- $poolMounts := include "csi-driver-loop.poolMounts" . | fromJsonArray -}}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -11,8 +10,7 @@ spec:
   attachRequired: false
   storageCapacity: true
   fsGroupPolicy: File
-  {{- /* Older images report no volume limit, so their pods would wait for five minutes. */}}
-  {{- if and .Values.preventPodSchedulingIfMissing (include "identity.supported" .) (semverCompare ">=1.37.0-0" .Capabilities.KubeVersion.Version) }}
+  {{- if and .Values.preventPodSchedulingIfMissing (not .Values.sidecars) (semverCompare ">=1.37.0-0" .Capabilities.KubeVersion.Version) }}
   preventPodSchedulingIfMissing: true
   {{- end }}
 ---
@@ -30,14 +28,14 @@ spec:
       {{- include "csi-driver-loop.podMetadata" . | nindent 6 }}
     spec:
       serviceAccountName: {{ .Release.Name }}
-      {{- /* Here and for the resources: the values of older releases lack the key. */}}
+      {{- /* Here and for the resources: with `--reuse-values`, the key may be missing. */}}
       {{- with dig "priorityClassName" "system-node-critical" .Values.AsMap }}
       priorityClassName: {{ . }}
       {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if and .Values.hostPID (include "identity.supported" .) }}
+      {{- if and .Values.hostPID (not .Values.sidecars) }}
       hostPID: true
       {{- end }}
       nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
@@ -62,18 +60,15 @@ spec:
             - {{ printf "--pool=%s=%s" $name $path | quote }}
             {{- end }}
             - --fs-type={{ .Values.storageClass.fsType }}
-            {{- /* Images of 0.1.0 do not know the option. */}}
-            {{- if not (has (get .Values "keepFree" | toString) (list "" "20")) }}
+            {{- if not (kindIs "invalid" .Values.keepFree) }}
             - --keep-free={{ .Values.keepFree }}
             {{- end }}
-            {{- /* Older images do not know the option, and accept any filesystem. */}}
-            {{- if and .Values.allowUnsafeFilesystem (not (include "csi-driver-loop.isBefore020" .)) }}
+            {{- if .Values.allowUnsafeFilesystem }}
             - --allow-unsafe-filesystem
             {{- end }}
-            {{- if not (include "sidecars" .) }}
+            {{- /* With the sidecars, the driver does not use the API server. */}}
+            {{- if not .Values.sidecars }}
             - --controllers=provisioner,resizer,snapshotter
-            {{- end }}
-            {{- if include "identity.supported" . }}
             {{- if .Values.publishIdentity }}
             - --publish-identity
             {{- end }}
@@ -119,8 +114,7 @@ spec:
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
             {{- if $followsHost }}
             - {name: host-proc, mountPath: /host/proc, readOnly: true}
-            {{- end }}
-            {{- if $mountsPools }}
+            {{- else }}
             - name: data
               mountPath: {{ .Values.dataDir }}
               {{- /* Otherwise it brings copies of all volumes' mounts, which stay when these are unmounted. A
@@ -137,7 +131,7 @@ spec:
             - {name: selinux-config, mountPath: /etc/selinux, readOnly: true}
             - {name: selinux-fs, mountPath: /sys/fs/selinux}
             {{- end }}
-        {{- if include "sidecars" . }}
+        {{- if .Values.sidecars }}
         {{- include "sidecars.containers" . | nindent 8 }}
         {{- end }}
       volumes:
@@ -149,8 +143,7 @@ spec:
         - name: host-proc
           # The driver opens the pools through the node's /proc, and so sees later mounts and unmounts.
           hostPath: {path: /proc, type: Directory}
-        {{- end }}
-        {{- if $mountsPools }}
+        {{- else }}
         - name: data
           hostPath: {path: {{ .Values.dataDir }}, type: DirectoryOrCreate}
         {{- range $index, $path := $poolMounts }}

@@ -21,21 +21,13 @@
 {{- fail (printf "%s: expected an absolute path, got %q" $key (get $.Values.pools $name)) }}
 {{- end }}
 {{- /* The token of the service account is in /var/run/secrets. */}}
-{{- if and (include "csi-driver-loop.mountsPools" $) (regexMatch "^/(var|run)?$|^/(bin|csi|dev|etc|lib|lib64|proc|run/secrets|sbin|sys|usr|var/run)(/|$)" (dir $path)) }}
+{{- if and (not (include "csi-driver-loop.followsHost" $)) (regexMatch "^/(var|run)?$|^/(bin|csi|dev|etc|lib|lib64|proc|run/secrets|sbin|sys|usr|var/run)(/|$)" (dir $path)) }}
 {{- fail (printf "%s: the driver mounts the parent of %s, and %s would hide files of its container; use a path such as /mnt/%s" $key $path (dir $path) $name) }}
 {{- end }}
 {{- with get $directories $path }}
 {{- fail (printf "%s: %s is also the directory of %s; each pool needs its own directory" $key $path .) }}
 {{- end }}
 {{- $directories = set $directories $path $key }}
-{{- end }}
-{{- /* `--reuse-values` keeps the image of an older release. */}}
-{{- $version := regexFind ":v?0\\.1\\.[0-2]([^0-9.]|$)" (include "csi-driver-loop.image" .) | regexFind "0\\.1\\.." }}
-{{- if and $pools $version (ne $version .Chart.AppVersion) }}
-{{- fail (printf "pools: the image of %s has no pools; set images.driver to a newer image, or to \"\"" $version) }}
-{{- end }}
-{{- if and (ne (.Values.logLevel | default "info") "info") (include "csi-driver-loop.isBefore020" .) }}
-{{- fail "logLevel: images before 0.2.0 support only info; set images.driver to a newer image, or to \"\"" }}
 {{- end }}
 
 {{- $classes := include "csi-driver-loop.classes" . | fromJsonArray }}
@@ -62,8 +54,8 @@
 {{- if not (regexMatch "^([a-z0-9.-]+/)?[A-Za-z0-9_.-]+$" .) }}
 {{- fail (printf "startupTaint: expected a key without value and effect, got %q" .) }}
 {{- end }}
-{{- if not (include "identity.supported" $) }}
-{{- fail "startupTaint: nothing would remove the taint; it needs sidecars=false and an image newer than 0.1.1" }}
+{{- if $.Values.sidecars }}
+{{- fail "startupTaint: nothing would remove the taint; it needs sidecars=false" }}
 {{- end }}
 {{- end }}
 

@@ -1,5 +1,5 @@
-{{- /* No check for the CRDs: Helm names the one that is missing, and `helm template` works without --api-versions. The
-values of older releases lack these keys. */}}
+{{- /* No check for the CRDs: Helm names the one that is missing, and `helm template` works without --api-versions. With
+`--reuse-values`, these keys may be missing. */}}
 {{- $monitoring := .Values.monitoring | default dict }}
 {{- $podMonitor := $monitoring.podMonitor | default dict }}
 {{- $rules := $monitoring.rules | default dict }}

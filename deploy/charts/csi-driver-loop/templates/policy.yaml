@@ -18,8 +18,8 @@ the status of their PVCs, the clone finalizer of any PVC, all events, and the re
 
 The policy rejects tokens that contain no node name. It does not limit reading.
 */}}
-{{- /* From 1.30 on, Kubernetes has these policies, and the token of a pod names its node. The values of older releases
-lack the key. */}}
+{{- /* From 1.30 on, Kubernetes has these policies, and the token of a pod names its node. With `--reuse-values`, the key
+may be missing. */}}
 {{- if and (ne (toString .Values.admissionPolicy) "false") (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
 {{- $driver := .Values.driverName }}
 {{- /* As in the driver: the prefix of a topology key has at most 63 characters. */}}

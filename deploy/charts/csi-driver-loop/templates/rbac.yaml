@@ -39,7 +39,7 @@ rules:
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents/status]
     verbs: [patch]
-  {{- if not (include "sidecars" .) }}
+  {{- if not .Values.sidecars }}
   # To find the source node of a clone or restore, and the PVCs whose node was deleted
   - apiGroups: [""]
     resources: [nodes]
