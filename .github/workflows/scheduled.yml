@@ -24,8 +24,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
-        # The API is compared with older commits.
-        with: {fetch-depth: 0, persist-credentials: false}
+        with: {persist-credentials: false}
       - name: Make room for the builds
         run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
       - uses: ./.github/actions/tools

@@ -93,26 +93,6 @@ def test_drivers_with_host_network_evict_nobody_and_a_slow_driver_registers(afte
 
 
 @pytest.mark.timeout(600)
-def test_after_the_upgrade_steps_only_the_new_controllers_lead(afterwards):
-    reader = Reader("disk.acme.io")
-    afterwards.callback(reader.remove)
-    for file in "daemonset.yaml", "controller.yaml":
-        old = cluster.output(["git", "show", f"c9ee000e:deploy/{file}"], cwd=ROOT)
-        kubectl("apply -f -", input=reader.with_driver(old.replace("disk.example.org", reader.driver)))
-    until("the old pod registers", lambda: is_registered(reader.driver), 60)
-    reader.wait_for_leaders()
-    follow(reader, CREATE)
-
-    [steps] = blocks(GUIDES / "upgrade-from-development.md", "console")
-    follow(reader, steps)
-    assert not re.search("csi-controller|csi-driver|acme", kubectl("get pods,leases --namespace=kube-system"))
-    reader.deploy()
-    assert reader.run("kubectl exec -n $NAME example -- cat /data/file") == "hello\n"
-    follow(reader, DELETE)
-    nothing_is_left()
-
-
-@pytest.mark.timeout(600)
 def test_the_deletions_keep_a_users_volumes(afterwards):
     reader, other = Reader("disk.acme.io"), Reader("other.acme.io")
     afterwards.callback(reader.remove)

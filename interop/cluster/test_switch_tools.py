@@ -2,17 +2,12 @@
 
 import shutil
 
-import pytest
-
-from harness import build
 from harness.cluster import WORK, api
 from harness.switching import SIDECARS, User, expect_controllers, sidecars
 
 RENDER = "helm template $RELEASE $CHART -n $NAMESPACE"
 SWITCH = "csi-identity switch --image=$IMAGE"
 APPLY = "kubectl apply -n $NAMESPACE -f -"
-# The last release that merged sidecars into one container
-MERGING_RELEASE = "fb71e54"
 
 
 def test_helm_upgrade_without_the_post_renderer_after_a_failed_switch(afterwards):
@@ -63,20 +58,6 @@ def test_kubectl_apply_after_a_server_side_installation(afterwards):
     expect_controllers(True, "switched")
     user.run(f"{RENDER} | {APPLY}")
     expect_controllers(False, "restored")
-
-
-@pytest.mark.parametrize("helm", [3, 4])
-def test_helm_upgrade_of_a_release_with_merged_sidecars(helm, afterwards):
-    user = User(helm)
-    user.install(afterwards)
-    path = user.environment["PATH"]
-    user.environment["PATH"] = f"{build.released_cli(MERGING_RELEASE).parent}:{path}"
-    user.follow("helm upgrade")
-    assert sidecars(template()) == [("csi-identity", True)]
-    user.environment["PATH"] = path
-    assert "csi-identity is already switched" in user.follow(">/dev/null")
-    user.follow("helm upgrade")
-    expect_controllers(True, "switched")
 
 
 def test_kustomize_patches_follow_the_values_but_not_another_sidecar_version(afterwards):

@@ -153,8 +153,7 @@ class Operator:
         file, backup = image.file(), BACKUPS / image.file().name
         metadata = json.loads(file.with_suffix(".json").read_text())
         if self._maybe(0.3):
-            # Remove `min_size`, the minimum length of a complete image file. This simulates metadata from an earlier
-            # version of the driver, which did not write that field.
+            # Remove `min_size`, the minimum length of a complete image file. Stored metadata may lack that field.
             metadata.pop("min_size", None)
             self._make_space(image.storage.disk, image)
             file.with_suffix(".json").write_text(json.dumps(metadata))

@@ -43,7 +43,7 @@ def refuses(reason: str, *arguments: Argument, code: int = 1, **variables: Argum
 
 
 def run_release(release: str, *arguments: Argument, **variables: str) -> int:
-    """Runs the loop-disk of a released commit, and returns its exit code."""
+    """Runs the loop-disk of a commit, and returns its exit code."""
     command = ["setsid", "--wait", "bash", "-c", pages.released_script(release, "loop-disk"), "loop-disk"]
     return subprocess.run([*command, *arguments], env=os.environ | variables, check=False).returncode
 

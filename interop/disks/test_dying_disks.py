@@ -1,4 +1,4 @@
-"""Repeats `loop-disk replace` while the old disk gets worse, and continues the records of a released loop-disk."""
+"""Repeats `loop-disk replace` while the old disk gets worse, and continues stored records of loop-disk."""
 
 import filecmp
 import os

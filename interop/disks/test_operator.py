@@ -52,7 +52,7 @@ def test_a_waiting_pod_leaves_an_image_alone_until_it_is_restored(node):
     assert node.read(volume) == "precious"
 
 
-def test_an_image_of_an_earlier_version_keeps_its_size_across_a_reboot(node):
+def test_an_image_without_a_stored_size_keeps_its_size_across_a_reboot(node):
     node.start()
     volume = node.create(fs=None)
     image = ROOT / f"var/lib/loop/volumes/{volume.name}.img"

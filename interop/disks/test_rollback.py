@@ -1,6 +1,6 @@
-"""Tests that volumes and snapshots survive a rollback to an earlier release, and the upgrade back to this version.
+"""Tests that volumes and snapshots survive a rollback to a release, and the upgrade back to this version.
 
-A release is skipped until its binary exists. `interop/disks/run --release d5bd879` builds all releases.
+A release is skipped until its binary exists. `interop/disks/run --release 7a94edef` builds it.
 """
 
 import pytest
@@ -8,8 +8,7 @@ import pytest
 from disks.container import Version
 from harness import build
 
-# The releases to roll back to, by commit. They start at d5bd879, the first release that supports pools.
-RELEASES = {commit: Version.released(commit) for commit in build.releases_since("d5bd879")}
+RELEASES = {commit: Version.released(commit) for commit in build.RELEASES}
 
 
 def if_built(release):

@@ -77,12 +77,6 @@ def helms() -> dict[int, Path]:
     return {3: conda.install("kubernetes-helm", "3.19.0"), 4: conda.install("kubernetes-helm", "4.2.0")}
 
 
-def switch_tools() -> None:
-    """Installs Helm, and builds the last release whose `switch` merged sidecars."""
-    helms()
-    released_cli("fb71e54")
-
-
 def old_sidecars() -> None:
     """Installs Helm, and builds the upstream sidecars of August 2024."""
     helms()
@@ -128,11 +122,6 @@ def tutorial_driver(name: str, change_manifest: Callable[[str], str] = str) -> P
     return NEWCOMER / "target/debug" / name
 
 
-def releases_since(first: str) -> list[str]:
-    """Returns the released commit `first`, and all later released commits."""
-    return RELEASES[RELEASES.index(first) :]
-
-
 def releases() -> None:
     """Builds the csi-driver-loop of each release."""
     for release in RELEASES:
@@ -140,14 +129,14 @@ def releases() -> None:
 
 
 def released_cli(release: str) -> Path:
-    """The csi-identity of a release, with the controllers."""
-    return released(release, "csi-identity", "--package=csi-identity-cli", "--features=kubernetes")
+    """The csi-identity of a release."""
+    return released(release, "csi-identity", "--package=csi-identity-cli")
 
 
 def released(release: str, program: str, *selection: str) -> Path:
     """Builds a program of a release, unless it has been built before.
 
-    The build is not optimized, because the part `upgrade` has to build all releases within the time limit of one job.
+    The build is not optimized, because that is quicker, and no test measures a release.
     """
     source, target = BUILT / release, TARGET / "releases"
     if not (source / program).exists():

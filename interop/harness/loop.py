@@ -14,7 +14,7 @@ OLDEST_KUBERNETES = "1.24"
 CHART = INTEROP.parent / "deploy/charts/csi-driver-loop"
 # The machine's disk may have less space than volumes should leave free.
 RELEASE_OPTIONS = ["--set=keepFree=0", "--wait", "--timeout=60s"]
-# The additional nodes have their default pools on tmpfs. The charts of earlier releases lack the value.
+# The additional nodes have their default pools on tmpfs. The chart of 7a94edef lacks the value.
 OPTIONS = ["--set=allowUnsafeFilesystem=true", *RELEASE_OPTIONS]
 WITH_SNAPSHOTS = "--api-versions=snapshot.storage.k8s.io/v1"
 DISTRIBUTED = " --enable-distributed-snapshotting"

@@ -84,7 +84,7 @@ class Operator:
 
     @contextmanager
     def release(self, commit: str) -> Iterator[None]:
-        """Replaces the script with that of a released commit."""
+        """Replaces the script with that of a commit."""
         script = self.home / "loop-volume"
         current = script.read_text()
         script.write_text(released_script(commit, script.name))

@@ -21,5 +21,5 @@ def section(page: Path, heading: str) -> str:
 
 
 def released_script(release: str, name: str) -> str:
-    """Returns the text that a script of deploy/ had in a released commit."""
+    """Returns the text that a script of deploy/ had in a commit."""
     return subprocess.check_output(["git", "show", f"{release}:deploy/{name}"], cwd=ROOT, text=True)

@@ -174,7 +174,7 @@ def test_a_pretended_capability_is_not_proved(ours, programs, folder, pretender)
 @pytest.mark.parametrize("fs_type", [pytest.param("ext4", marks=pytest.mark.slow), "xfs"])
 def test_loop_driver_has_no_finding(ours, programs, folder, fs_type):
     for _ in ROUNDS:
-        # The driver keeps its records next to the socket, where earlier versions read them after a rollback.
+        # The driver keeps its records next to the socket.
         flags = [storage_class(folder, "loop.csi.internal", fs_type), "--strict", "--skip=CSI-ID-174"]
         code, report, failed = verify(ours, loop_driver(programs, folder), *flags)
         assert code == 0 and not unproved(report), (failed, report["capabilities"])
