@@ -8,9 +8,7 @@
 #   docker build -f deploy/Dockerfile --target livenessprobe -t livenessprobe .
 #
 # There are also targets for csi-provisioner, csi-attacher, csi-resizer and csi-snapshotter. These images differ only in
-# their entry points, and csi-controllers is another name for csi-identity that releases do not publish:
-#
-#   docker build -f deploy/Dockerfile --target csi-controllers -t csi-controllers:dev .
+# their entry points.
 #
 # The driver for local volumes, with the version in deploy/charts/csi-driver-loop/Chart.yaml. This name is the chart's
 # default:
@@ -75,9 +73,6 @@ ENTRYPOINT ["/csi-resizer"]
 
 FROM files AS csi-snapshotter
 ENTRYPOINT ["/csi-snapshotter"]
-
-FROM files AS csi-controllers
-ENTRYPOINT ["/csi-identity"]
 
 FROM files AS csi-identity
 ENTRYPOINT ["/csi-identity"]

@@ -353,6 +353,17 @@ class Release(unittest.TestCase):
             self.assertEqual((self.root / "Cargo.lock").read_text().count(f'"{version}"'), len(CRATES))
             self.assertEqual("kept docs/guides/install.md:2: Measured with" in printed, version == "1.2.3-rc.1")
 
+    def test_set_version_updates_the_exact_requirements_between_our_crates(self) -> None:
+        manifest = (self.root / "Cargo.toml").read_text() + "\n[workspace.dependencies]\n"
+        manifest += "".join(f'{name} = {{ path = "{name}", version = "=1.2.3" }}\n' for name in CRATES)
+        self.write("checkout/Cargo.toml", manifest + 'other = "=1.2.3"\n')
+        self.shell("git add . && sed -i 's/{ path = .*/{ workspace = true }/' */Cargo.toml")
+        for version in ("1.3.0-rc.1", "1.3.0"):
+            self.shell(f"scripts/release/run set-version {version}")
+            expected = manifest.replace("1.2.3", version) + 'other = "=1.2.3"\n'
+            self.assertEqual((self.root / "Cargo.toml").read_text(), expected)
+            self.assertEqual((self.root / "Cargo.lock").read_text().count(f'"{version}"'), len(CRATES))
+
     def test_set_version_leaves_no_old_version_in_our_pages(self) -> None:
         current = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
         pages = {name: (ROOT / name).read_text() for name in PAGES_WITH_THE_VERSION}

@@ -360,7 +360,8 @@ impl AttachmentReconciler {
             .inspect_err(|error| {
                 call_tracking::record_secret_failure("ControllerPublishVolume", error);
             })?;
-        let capability = csi_conversion::volume_capability(pv, driver, &config.default_fstype)?;
+        let capability =
+            csi_conversion::volume_capability(pv, driver, &config.settings.default_fstype)?;
         Ok(ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle,
             volume_capability: Some(capability),

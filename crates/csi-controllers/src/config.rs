@@ -2,12 +2,10 @@
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | [`controller_selection`] | the public options that select the controllers and their volumes |
-//! | [`selection_flags`] | the command-line flags of those options |
-//! | [`tuning_flags`] | the public limits, intervals and feature gates, each with its flag |
-//! | [`resolved`] | the final value of each setting. The controllers read only these values |
+//! | [`flags`] | each flag, with its help, its default and the controller that it configures |
+//! | [`resolved`] | the parsed flags, and the values that are computed from several flags |
+//! | [`controller`] | the names of the controllers |
 
-pub(crate) mod controller_selection;
+pub(crate) mod controller;
+pub(crate) mod flags;
 pub(crate) mod resolved;
-pub(crate) mod selection_flags;
-pub(crate) mod tuning_flags;

@@ -7,14 +7,13 @@
 //! again in a new Tokio runtime.
 
 use std::convert::Infallible;
-use std::future::pending;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use csi_identity::{AgentOptions, Metrics, Monitor};
+use csi_identity::{AgentOptions, Monitor};
 use futures_util::future::try_join;
 use kube::config::InClusterError;
 use tokio::runtime::Builder;
@@ -117,25 +116,6 @@ impl Controllers {
     }
 }
 
-/// Starts the controllers with the default [`Settings`].
-///
-/// Use [`Args::serve`](crate::Args::serve) instead, as the [crate's front page](crate) shows. If
-/// the driver runs in another process, use [`start_with`].
-///
-/// # Errors
-///
-/// Fails if the options contradict each other, or if the controllers have no usable configuration
-/// or credentials for the API server. An unreachable API server is not an error: the controllers
-/// retry.
-#[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
-pub async fn start(
-    metrics: Metrics,
-    plugin: &csi_identity::Options,
-    options: Options,
-) -> Result<Controllers, StartError> {
-    start_with(new_monitor(metrics, plugin), plugin, options, Settings::default()).await
-}
-
 /// Starts the controllers for a driver that runs in another process.
 ///
 /// [`Args::serve`](crate::Args::serve) calls this function for a driver in Rust. Such a driver should
@@ -190,46 +170,6 @@ pub async fn start_with(
     Ok(Controllers { stop, config, thread: Some(thread) })
 }
 
-/// Runs the controllers with the default [`Settings`], until the future is dropped.
-///
-/// Use [`Args::serve`](crate::Args::serve) instead, as the [crate's front page](crate) shows. If
-/// the driver runs in another process, use [`start_with`].
-///
-/// # Errors
-///
-/// Fails if the options contradict each other, or if the controllers have no usable configuration
-/// or credentials for the API server. An unreachable API server is not an error: the controllers
-/// retry.
-#[deprecated(note = "use `Args::serve`, or `start_with` if the driver is in another process")]
-pub async fn run(
-    metrics: Metrics,
-    plugin: &csi_identity::Options,
-    options: &Options,
-) -> Result<Infallible, StartError> {
-    run_with(new_monitor(metrics, plugin), plugin, options.clone(), Settings::default()).await
-}
-
-/// Runs the controllers in the caller's task, until the future is dropped.
-///
-/// A driver calls [`Args::serve`](crate::Args::serve) instead.
-///
-/// # Errors
-///
-/// Fails if the options contradict each other, or if the controllers have no usable configuration
-/// or credentials for the API server. An unreachable API server is not an error: the controllers
-/// retry.
-#[doc(hidden)]
-pub async fn run_with(
-    monitor: Monitor,
-    plugin: &csi_identity::Options,
-    options: Options,
-    settings: Settings,
-) -> Result<Infallible, StartError> {
-    let (_, run) = prepare_without_thread(monitor, plugin.clone(), options, settings, None)?;
-    run.await?;
-    pending().await
-}
-
 /// Checks the options as [`start_with`] does, but starts nothing.
 ///
 /// # Errors
@@ -263,10 +203,6 @@ pub(crate) fn prepare_without_thread(
     Ok((controllers, run))
 }
 
-fn new_monitor(metrics: Metrics, plugin: &csi_identity::Options) -> Monitor {
-    Monitor::new(plugin.endpoint.clone(), plugin.agent.probe_timeout, metrics)
-}
-
 /// Computes the final configuration and logs its warnings. Fails if the selected controllers can
 /// never work with these options.
 fn resolve_and_validate_config(
@@ -287,7 +223,7 @@ fn validate_config(config: &ResolvedConfig) -> Result<(), StartError> {
             return Err(StartError::AttacherOnNode);
         }
         let needs_state_dir =
-            config.runs_controller(Controller::Provisioner) && !config.node_deployment;
+            config.runs_controller(Controller::Provisioner) && !config.settings.node_deployment;
         if needs_state_dir && config.state_dir.is_none() {
             return Err(StartError::NoStateDir);
         }
@@ -371,7 +307,7 @@ async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible 
     let mut identity_changes = config.identity_options.subscribe();
     loop {
         tokio::select! {
-            never = monitor.keep_probing(config.probe_interval), if config.needs_probes() => match never {},
+            never = monitor.keep_probing(config.settings.probe_interval), if config.needs_probes() => match never {},
             _ = gate_changes.changed() => {}
             _ = identity_changes.changed() => {}
         }
@@ -438,13 +374,14 @@ async fn run_supervisor(
     } else {
         MANY_CONCURRENT_REQUESTS
     };
-    let rate_limiter = RateLimiter::new(config.kube_api_qps, config.kube_api_burst);
+    let rate_limiter =
+        RateLimiter::new(config.settings.kube_api_qps, config.settings.kube_api_burst);
     let new_client = || server.new_client(max_concurrent_requests, rate_limiter.clone());
-    let capacity_client = match config.kube_api_capacity_qps {
+    let capacity_client = match config.settings.kube_api_capacity_qps {
         None => new_client()?,
         rate => server.new_client(
             max_concurrent_requests,
-            RateLimiter::new(rate, config.kube_api_capacity_burst),
+            RateLimiter::new(rate, config.settings.kube_api_capacity_burst),
         )?,
     };
     let driver_client =

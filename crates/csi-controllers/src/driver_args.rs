@@ -4,14 +4,14 @@
 use std::marker::PhantomData;
 use std::path::PathBuf;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Command, FromArgMatches, ValueEnum};
 use csi_identity::Plugin;
 
-use crate::config::selection_flags::{self, BinaryKind};
-use crate::config::tuning_flags::{FlagGroup, VolumeScopeFlags};
+use crate::config::flags::{FlagGroup, VolumeScopeFlags};
 use crate::{
-    ClusterOptions, ConnectError, Controller, IdentityOptions, Options, Settings, StartError,
+    ClusterFlags, ConnectError, Controller, IdentityOptions, Options, Settings, StartError,
     find_cluster, start_with,
 };
 
@@ -141,7 +141,6 @@ impl<R: VolumeScope> Args<R> {
 
 impl<R: VolumeScope> clap::Args for Args<R> {
     fn augment_args(command: Command) -> Command {
-        let binary = if R::IS_LOCAL { BinaryKind::Local } else { BinaryKind::Shared };
         let kubeconfig = Arg::new("kubeconfig")
             .long("kubeconfig")
             .value_name("FILE")
@@ -149,10 +148,9 @@ impl<R: VolumeScope> clap::Args for Args<R> {
             .help("Use this kubeconfig [default: the pod's service account]");
         let add_controller_flags = |command: Command| {
             let command = command.next_help_heading(FlagGroup::General.help_heading());
-            command
-                .args(selection_flags::general_flags(binary))
-                .args(selection_flags::cluster_flags(binary))
-                .arg(kubeconfig)
+            let command = Options::augment_args(command);
+            let command = if R::IS_LOCAL { command } else { ClusterFlags::augment_args(command) };
+            command.arg(kubeconfig).mut_args(hide_if_inapplicable::<R>)
         };
         let add_setting_flags = if R::IS_LOCAL {
             VolumeScopeFlags::<true>::augment_args
@@ -175,9 +173,9 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut controllers = Options::from_arg_matches(matches)?;
         let mut settings = Settings::from_arg_matches(matches)?;
-        let cluster = ClusterOptions::from_arg_matches(matches)?;
-        cluster.copy_deprecated_fields_to(&mut settings);
-        controllers.cluster = (!R::IS_LOCAL).then_some(cluster);
+        if !R::IS_LOCAL {
+            controllers.cluster = Some(ClusterFlags::from_arg_matches(matches)?.into());
+        }
         let plugin = csi_identity::Options::from_arg_matches(matches)?;
         // Some controllers have another default timeout, so an explicit `--timeout=10s` differs
         // from no flag.
@@ -191,6 +189,22 @@ impl<R: VolumeScope> FromArgMatches for Args<R> {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         *self = Self::from_arg_matches(matches)?;
         Ok(())
+    }
+}
+
+/// Hides a flag or a value from `--help` if the driver's kind of volumes leaves no choice. It is
+/// still parsed, so that [`Args::serve`] can explain a contradiction.
+fn hide_if_inapplicable<R: VolumeScope>(flag: Arg) -> Arg {
+    match (flag.get_id().as_str(), R::IS_LOCAL) {
+        ("state_dir" | "leader_election", false) => flag.hide(true),
+        ("controllers", true) => {
+            let names = Controller::value_variants().iter().filter_map(|controller| {
+                Some(controller.to_possible_value()?.hide(*controller == Controller::Attacher))
+            });
+            let parser = PossibleValuesParser::new(names);
+            flag.value_parser(parser.try_map(|name| Controller::from_str(&name, false)))
+        }
+        _ => flag,
     }
 }
 
@@ -257,12 +271,28 @@ mod tests {
             let config = ResolvedConfig::new(&args.plugin.agent, args.controllers, args.settings);
             let no_effect_warnings =
                 config.warnings.iter().filter(|warning| warning.contains("no effect")).count();
-            (config.extra_create_metadata, config.default_fstype, no_effect_warnings)
+            (
+                config.settings.extra_create_metadata,
+                config.settings.default_fstype,
+                no_effect_warnings,
+            )
         }
         assert_eq!(
             [resolve::<Local>(), resolve::<Shared>()],
             [(); 2].map(|()| (true, "xfs".into(), 0))
         );
+    }
+
+    #[test]
+    fn the_flags_for_the_whole_cluster_set_the_cluster_options_of_a_driver_with_shared_volumes() {
+        let flags = "--leader-election --leader-election-namespace=storage --strict-topology \
+                     --enable-capacity --controller-publish-readonly --extra-modify-metadata \
+                     --reconcile-sync=5s";
+        let cluster = parse::<Shared>(flags).controllers.cluster.unwrap();
+        assert!(cluster.leader_election && cluster.strict_topology && cluster.enable_capacity);
+        assert!(cluster.controller_publish_readonly && cluster.extra_modify_metadata);
+        assert_eq!(cluster.leader_election_namespace.as_deref(), Some("storage"));
+        assert_eq!(cluster.reconcile_sync.as_secs(), 5);
     }
 
     #[test]

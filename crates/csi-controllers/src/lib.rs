@@ -85,11 +85,9 @@ pub mod test_support;
 mod volumes;
 
 pub use api::client::{ConnectError, connect};
-pub use config::controller_selection::{ClusterOptions, Controller, Options};
-pub use config::tuning_flags::Settings;
+pub use config::controller::Controller;
+pub use config::flags::{ClusterOptions, Options, Settings};
 pub use controller_thread::{Controllers, StartError, start_with};
-#[expect(deprecated, reason = "existing drivers call them")]
-pub use controller_thread::{run, start};
 pub use driver_args::{Args, Local, ServeError, Shared, VolumeScope};
 pub use inventory::{ClusterObject, inventory};
 pub use k8s_openapi;
@@ -99,13 +97,8 @@ pub use node_status::IdentityOptions;
 // These items are only for the binaries and tests of this project.
 #[doc(hidden)]
 pub use {
-    api::client::{find_cluster, log_in, read_with_login},
-    config::selection_flags::ClusterFlags,
-    controller_thread::{run_with, validate_options},
+    api::client::{find_cluster, read_with_login},
+    config::flags::ClusterFlags,
+    controller_thread::validate_options,
     provisioner::PROVISIONER_STATE_DIR,
 };
-
-// These are the earlier names of two types. They are hidden, because Rust cannot deprecate a
-// re-export.
-#[doc(hidden)]
-pub use {driver_args::VolumeScope as Reach, inventory::ClusterObject as Known};

@@ -15,12 +15,12 @@ use crate::runtime::shared_watches::SharedWatches;
 pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     let starts = JointStarts::default();
     expansion::start(
-        &with_call_timeout(context, context.config.resize_timeout),
+        &with_call_timeout(context, context.config.settings.resize_timeout),
         watches,
         starts.clone(),
     );
     modification::start(
-        &with_call_timeout(context, context.config.modify_timeout),
+        &with_call_timeout(context, context.config.settings.modify_timeout),
         watches,
         starts,
     );

@@ -57,7 +57,7 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
     if has_snapshots || is_cluster_wide {
         manage_contents(context, watches, &[SnapshotKind::Single]);
     }
-    if config.node_deployment {
+    if config.settings.node_deployment {
         tracing::info!(
             "managing only VolumeSnapshotContents with the label {MANAGED_BY_LABEL}; the \
              snapshot-controller sets it with --enable-distributed-snapshotting, and never for \
@@ -93,7 +93,8 @@ fn manage_contents(
     };
     // With `--node-deployment`, this process replaces csi-snapshotter, which has no RBAC
     // permissions to read PVs or nodes.
-    let adopts_contents = context.driver.local_node().is_some() && !context.config.node_deployment;
+    let adopts_contents =
+        context.driver.local_node().is_some() && !context.config.settings.node_deployment;
     let adoption_listener =
         adopts_contents.then(|| node_adoption::start(watches, Arc::clone(&reconciler)));
     let node_count = adopts_contents.then(|| watches.node_count());

@@ -28,8 +28,7 @@
 //!
 //! The warning events of our controllers have the annotation `csi-identity/cause`, with the value
 //! `DependencyMissing`, `SnapshotNotReady` or `Other`. Such an event is judged by that value and by
-//! the name of its gRPC code. Events of the upstream sidecars and of older releases are recognized
-//! by their text.
+//! the name of its gRPC code. Events of the upstream sidecars are recognized by their text.
 //!
 //! # Finding the driver
 //!

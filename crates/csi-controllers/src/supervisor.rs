@@ -179,7 +179,7 @@ impl ControllerSupervisor {
             if reason == ReleaseReason::ControllerStuck {
                 candidate.let_others_lead_first();
             }
-            let release_timeout = config.leader_election_renew_deadline;
+            let release_timeout = config.settings.leader_election_renew_deadline;
             if !*self.stop.borrow() {
                 tokio::select! {
                     () = candidate.release(reason.as_str(), release_timeout) => continue,

@@ -126,7 +126,7 @@ impl TlsServer {
         });
         let path = self.write("kubeconfig", kubeconfig.to_string());
         let config = csi_controllers::find_cluster(Some(&path), None).unwrap();
-        csi_controllers::log_in(config, crate::TEST_TIMEOUT)
+        csi_controllers::test_support::log_in(config, crate::TEST_TIMEOUT)
             .await
             .map_err(|error| error.to_string())
     }

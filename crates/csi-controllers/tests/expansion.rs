@@ -514,7 +514,7 @@ async fn without_expansion_recovery_a_pvc_that_waits_for_the_kubelet_is_not_resi
     cluster.let_controllers_react_to("persistentvolumeclaims").await;
     assert_eq!(condition_history(&cluster), ["", "Resizing", pending]);
 
-    // An earlier release has left both conditions.
+    // The PVC has both conditions.
     let both = ["Resizing", pending].map(|type_| json!({"type": type_, "status": "True"}));
     cluster.api.patch("persistentvolumeclaims", "data", &json!({"status": {"conditions": both}}));
     cluster.let_controllers_react_to("persistentvolumeclaims").await;

@@ -128,7 +128,7 @@ async fn a_new_volume_is_reported_as_leaked_if_its_pvc_has_meanwhile_got_a_pv_fo
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leak_warning_is_emitted_if_a_state_file_from_an_older_version_names_a_pvc_that_no_longer_exists()
+async fn a_leak_warning_is_emitted_if_a_state_file_without_never_had_pv_names_a_pvc_that_no_longer_exists()
  {
     let cluster = TestCluster::start().await;
     let directory = cluster.directory.path().join("unfinished-volumes");

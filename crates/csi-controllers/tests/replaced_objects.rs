@@ -155,8 +155,8 @@ async fn a_detach_warns_of_a_possible_leak_if_the_node_was_replaced_or_the_attac
             &json!({"metadata": {"uid": "restored"}, "status": null}),
         );
     };
-    // An older release recorded earlier node IDs, but not the VolumeAttachment's UID.
-    let older_release: ClusterChange = |cluster| {
+    // The annotations record earlier node IDs, but not the VolumeAttachment's UID.
+    let without_uid: ClusterChange = |cluster| {
         let annotations = json!({
             "csi-identity/attachment-uid": null,
             "csi-identity/earlier-node-ids": r#"["first"]"#,
@@ -177,10 +177,10 @@ async fn a_detach_warns_of_a_possible_leak_if_the_node_was_replaced_or_the_attac
         (&[restore, remove_node], None, LEAK_WARNING),
         (&[restore, replace_pv], None, LEAK_WARNING),
         (&[restore, replace_pv, remove_node], None, LEAK_WARNING),
-        (&[older_release, restore, replace_pv, remove_node], None, "first and id of node-1"),
-        (&[older_release, restore, remove_node], None, "may be a copy"),
-        (&[older_release, remove_node], Some("id of node-1"), "attached to first,"),
-        (&[older_release, replace_pv], Some("id of node-1"), "attached to first,"),
+        (&[without_uid, restore, replace_pv, remove_node], None, "first and id of node-1"),
+        (&[without_uid, restore, remove_node], None, "may be a copy"),
+        (&[without_uid, remove_node], Some("id of node-1"), "attached to first,"),
+        (&[without_uid, replace_pv], Some("id of node-1"), "attached to first,"),
     ];
     for (index, (changes, node_id, warning)) in cases.into_iter().enumerate() {
         let cluster = start_with_attachment().await;

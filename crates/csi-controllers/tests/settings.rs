@@ -99,17 +99,3 @@ async fn the_client_uses_the_proxy_and_the_impersonated_user_of_its_kubeconfig()
     assert_eq!(api.last_headers()["impersonate-user"], "storage");
     assert!(api.last_headers()["user-agent"].as_bytes().starts_with(b"csi-identity/"));
 }
-
-#[tokio::test]
-#[expect(deprecated, reason = "existing drivers call it")]
-async fn the_deprecated_function_run_provisions_with_the_default_settings() {
-    let mut cluster = TestCluster::start().await;
-    cluster.options.api_server =
-        Some(kube::Config::new(cluster.api.listen().await.parse().unwrap()));
-    cluster.create_pvc("data", &[]);
-    let run = csi_controllers::run(Default::default(), &cluster.plugin_options, &cluster.options);
-    tokio::select! {
-        result = run => panic!("{result:?}"),
-        () = eventually("the PVC is bound", || cluster.is_bound("data")) => {}
-    }
-}

@@ -387,8 +387,7 @@ async fn a_timeout_has_the_usual_code_in_the_metrics_and_the_usual_words_in_the_
     eventually("the status shows the timeout", || error().contains("timed out after 2s")).await;
 }
 
-/// Returns a cluster with an import that an earlier release has made ready without the label of a
-/// member.
+/// Returns a cluster with an import that is ready, but lacks the label of a member.
 async fn start_with_annotated_import() -> TestCluster {
     start_snapshotter(|content| {
         content["spec"]["source"] = json!({"snapshotHandle": "id of old"});

@@ -3,7 +3,7 @@
 
 use csi_identity::Fault;
 use csi_identity::proto::csi::v1::CapacityRange;
-use csi_node::{Disk, Source, Storage, Volume, kernel_can_discard_journal, sector_size};
+use csi_node::{Disk, NodeVolume, Source, Storage, kernel_can_discard_journal, sector_size};
 use tonic::Status;
 
 use crate::Driver;
@@ -39,7 +39,7 @@ impl Storage for Driver {
         }
     }
 
-    async fn attach(&self, volume: &Volume) -> Result<Source, Status> {
+    async fn attach(&self, volume: &NodeVolume) -> Result<Source, Status> {
         let FoundImage { pool, mut image, .. } = self.complete_volume(&volume.id)?;
         if !volume.is_read_only && pool.space.is_read_only()? {
             return Err(Status::unavailable(format!("pool {} is read-only", pool.name)));

@@ -18,7 +18,7 @@ pub(crate) struct ControllerFlags {
     #[command(flatten)]
     pub(crate) options: Options,
     #[command(flatten)]
-    pub(crate) cluster: ClusterFlags<true>,
+    pub(crate) cluster: ClusterFlags,
     /// Run the controllers for the whole cluster without leader election; start only one replica
     #[arg(long)]
     single_replica: bool,
@@ -93,23 +93,16 @@ impl ControllerFlags {
     /// `--leader-election=false` as set.
     pub(crate) fn resolve_mode(&self) -> anyhow::Result<ControllerConfig> {
         let mut options = self.options.clone();
-        let mut settings = self.settings.clone();
-        let cluster = self.cluster.apply(&mut settings);
+        let settings = self.settings.clone();
+        let cluster = ClusterOptions::from(self.cluster.clone());
         let modes = [cluster.leader_election, self.single_replica, options.state_dir.is_some()];
         ensure!(
             modes.into_iter().filter(|is_set| *is_set).count() <= 1,
             "--leader-election, --single-replica and --state-dir cannot be used with each other"
         );
         let manages_all_nodes = cluster.leader_election || self.single_replica;
-        for (flag, is_set) in [
-            ("leader-election-namespace", cluster.leader_election_namespace.is_some()),
-            ("strict-topology", cluster.strict_topology),
-            ("enable-capacity", cluster.enable_capacity),
-            ("controller-publish-readonly", cluster.controller_publish_readonly),
-            ("extra-modify-metadata", cluster.extra_modify_metadata),
-            ("reconcile-sync", cluster.reconcile_sync != ClusterOptions::default().reconcile_sync),
-        ] {
-            ensure!(manages_all_nodes || !is_set, "--{flag} needs --leader-election");
+        if !manages_all_nodes && let Some(flag) = self.cluster.first_changed_flag() {
+            bail!("--{flag} needs --leader-election");
         }
         options.cluster = manages_all_nodes.then_some(cluster);
         match csi_controllers::validate_options(options.clone(), settings.clone()) {

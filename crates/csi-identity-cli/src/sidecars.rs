@@ -200,7 +200,7 @@ mod tests {
     {
         use Controller::*;
         let settings = Settings::augment_args(clap::Command::new(""));
-        let settings = ClusterFlags::<true>::augment_args(settings);
+        let settings = ClusterFlags::augment_args(settings);
         for (job, controller) in Job::all().zip([Provisioner, Attacher, Resizer, Snapshotter]) {
             for setting in settings.get_arguments() {
                 for name in setting.get_long_and_visible_aliases().unwrap() {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_value_of_a_formerly_ignored_sidecar_flag_causes_a_warning_instead_of_an_error() {
+    fn an_invalid_value_of_a_lenient_sidecar_flag_causes_a_warning_instead_of_an_error() {
         let ParsedController { settings, translation, .. } = parse_controller_line(
             "csi-attacher --worker-threads=xx15x --resync=${TIME} --modify-timeout 1m",
         );

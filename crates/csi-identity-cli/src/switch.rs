@@ -54,9 +54,6 @@ pub(crate) struct SwitchCommand {
     /// Leave the sidecar with this container name unchanged
     #[arg(long, value_name = "CONTAINER", value_delimiter = ',')]
     keep: Vec<String>,
-    /// Do nothing; the flag is accepted for existing scripts
-    #[arg(long)]
-    no_in_tree_volumes: bool,
     /// State the cluster's Kubernetes version, such as 1.34; without it, sidecars that may need an alpha or beta API stay unchanged
     #[arg(long, value_name = "VERSION", value_parser = kube_version)]
     kube_version: Option<Version>,
@@ -110,7 +107,6 @@ impl SwitchCommand {
         options.namespace = self.namespace;
         options.versions = self.sidecar_version.into_iter().collect();
         options.keep = self.keep;
-        options.no_in_tree_volumes = self.no_in_tree_volumes;
         options.kube_version = self.kube_version;
         options.metrics_port = self.metrics_port;
         options.format = match self.format {

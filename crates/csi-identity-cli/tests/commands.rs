@@ -308,9 +308,6 @@ fn verify_command_exits_with_0_for_a_healthy_driver_and_with_1_if_probe_returns_
     let start = output.stdout.find("CSI-ID-").unwrap();
     let rule = &output.stdout[start..start + "CSI-ID-000".len()];
     assert!(!run_cli(&format!("{verify} --skip {rule}")).stdout.contains(rule));
-    // Scripts may still name the rules of earlier releases.
-    run_cli(&format!("{verify} --skip CSI-ID-160,317,CSI-ID-330:CSIDriver/a/name"))
-        .assert_exit(1, &["Probe"]);
 }
 
 #[test]

@@ -8,14 +8,12 @@ use std::path::{Path, PathBuf};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[test]
-fn dependencies_between_workspace_crates_require_the_workspace_version() {
+fn dependencies_between_workspace_crates_require_exactly_the_workspace_version() {
     let manifest = read_repository_file("Cargo.toml");
     let lines: Vec<_> = manifest.lines().filter(|line| line.contains("path = \"crates/")).collect();
     assert!(!lines.is_empty());
     for line in lines {
-        // csi-testkit uses hidden modules of csi-manifests, which may change in any release.
-        let operator = if line.starts_with("csi-manifests") { "=" } else { "" };
-        let expected = format!("version = \"{operator}{VERSION}\"");
+        let expected = format!("version = \"={VERSION}\"");
         assert!(line.contains(&expected), "expected {expected} in {line}");
     }
 }

@@ -120,8 +120,11 @@
 //!
 //! # Compatibility
 //!
-//! Code that compiles with one release also compiles with later releases, with one exception. Our
-//! API contains types of other crates, such as [`tonic::Status`], and these crates have their own
+//! The documented API keeps working in later versions, except for the changes that the upgrade steps
+//! in the [changelog] list. Items that this documentation does not show can change in any release.
+//! The crates of this project therefore require each other's exact version, so update them together.
+//!
+//! Our API contains types of other crates, such as [`tonic::Status`], and these crates have their own
 //! incompatible releases. This crate re-exports them: [`tonic`], [`tokio`], [`grpc_socket`], and
 //! `clap` with its feature. [`proto`] re-exports `prost` and `prost_types`, and `csi-controllers`
 //! re-exports `kube`.
@@ -131,6 +134,7 @@
 //! page] lists each such move. Write `csi_identity::tonic` instead of adding your own dependency,
 //! and your driver always uses the same version as this crate.
 //!
+//! [changelog]: https://github.com/csi-identity/csi-identity/blob/main/CHANGELOG.md
 //! [upgrade page]: https://github.com/csi-identity/csi-identity/blob/main/docs/guides/upgrade.md
 
 mod agent;
@@ -176,7 +180,3 @@ pub use text::{printable, printable_line};
 pub use timeout::run_with_timeout;
 pub use tokio;
 pub use tonic;
-
-// These are the earlier names of two types. Rust cannot deprecate a re-export.
-#[doc(hidden)]
-pub use agent::registration::{AgentStatus as Status, RegistrationState as State};

@@ -66,9 +66,6 @@ pub struct Options {
     pub versions: BTreeMap<Job, Version>,
     /// The names of the sidecar containers to leave unchanged.
     pub keep: Vec<String>,
-    /// Whether the user has passed `--no-in-tree-volumes`, which only causes a note that the flag
-    /// has no effect.
-    pub no_in_tree_volumes: bool,
     /// The Kubernetes version of the cluster, if the user has passed it. It shows whether the
     /// cluster serves the API versions that csi-identity needs.
     pub kube_version: Option<Version>,
@@ -225,11 +222,6 @@ fn check_options(
         if !all_sidecars().any(|(_, sidecar)| sidecar.has_job(*job)) {
             notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));
         }
-    }
-    if options.no_in_tree_volumes {
-        notes.push(
-            "--no-in-tree-volumes has no effect, because in-tree volumes are supported".to_owned(),
-        );
     }
     if !options.nodes && options.config.as_ref().is_some_and(Config::has_registrar_settings) {
         notes.push("publish_identity and startup_taint have no effect without --nodes".to_owned());

@@ -58,7 +58,3 @@ pub use source::{Disk, Source};
 pub use storage::{Record, Storage};
 pub use tool::{Tool, run};
 pub use volume::NodeVolume;
-
-/// The former name of [`NodeVolume`].
-#[doc(no_inline)]
-pub use self::NodeVolume as Volume;

@@ -67,8 +67,8 @@ use crate::volume::NodeVolume;
 ///
 /// After a crash or a power cut, the next writable staging finds the marker. The service repairs
 /// the allocation metadata with `e2fsck -f -y`, and grows the filesystem again. If other software
-/// or an older release mounts the disk next, free space if the storage is full, keep a copy of the
-/// disk on other storage, and then run that command yourself.
+/// mounts the disk next, free space if the storage is full, keep a copy of the disk on other
+/// storage, and then run that command yourself.
 ///
 /// The service still mounts a filesystem that cannot grow, and logs the reason. NodeGetVolumeHealth
 /// then reports the volume as degraded, with the reason `FileSystemTooSmall`. This reason also
@@ -143,7 +143,7 @@ use crate::volume::NodeVolume;
 /// - A changed filesystem option has no effect until the volume is staged again. A changed flag,
 ///   such as `noexec`, applies to the next pod.
 /// - If a writable target is published again as read-only, the service mounts it again, although
-///   CSI asks for ALREADY_EXISTS. Earlier versions have left such targets under running pods.
+///   CSI asks for ALREADY_EXISTS. A running pod may use that target, and has to keep running.
 /// - Staging and unstaging read the whole mount table. Publishing reads it only for
 ///   ReadWriteOncePod. Otherwise publishing, unpublishing and stats take the same time with any
 ///   number of volumes, provided that [`Storage::find`] does too.

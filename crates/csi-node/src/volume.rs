@@ -18,8 +18,6 @@ const EPHEMERAL_KEY: &str = "csi.storage.k8s.io/ephemeral";
 /// A volume that the kubelet wants to stage.
 ///
 /// For a unit test, create a value with [`new`](Self::new), or from a `NodeStageVolumeRequest`.
-///
-/// The former name `csi_node::Volume` still works, but collides with `csi_volumes::Volume`.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct NodeVolume {

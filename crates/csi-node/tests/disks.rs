@@ -269,13 +269,12 @@ async fn node_local_disk_allows_read_write_many_because_all_its_pods_run_on_the_
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn read_only_node_publish_succeeds_if_an_older_driver_has_already_mounted_the_target_writable()
- {
+async fn read_only_node_publish_succeeds_if_the_target_is_already_mounted_writable() {
     let mut node = Node::with_filled_disk("ext4").await;
     node.mode = Mode::SingleNodeSingleWriter;
     for (mount, create_command) in [(node.mount.clone(), "mkdir"), (None, "touch")] {
         node.mount = mount;
-        // The older version set `ro` only in its own container, so the target is now writable. For
+        // A target is writable if a driver has set `ro` only in its own container. For
         // a raw block volume, the kubelet also has a second mount of the device.
         node.start_pod("pod").await;
         node.sh(&format!("{create_command} kubelet; mount --bind pod kubelet"));

@@ -38,7 +38,7 @@ use csi_identity::proto::csi::v1::volume_capability::{
     AccessMode, AccessType, BlockVolume, MountVolume,
 };
 use csi_identity::proto::csi::v1::*;
-use csi_node::{Disk, NodeService, Record, Source, Storage, Volume};
+use csi_node::{Disk, NodeService, NodeVolume, Record, Source, Storage};
 use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, unmount};
 use tempfile::TempDir;
@@ -105,7 +105,7 @@ impl Storage for TestStorage {
         Ok((id == "volume").then(|| (self.source)(&self.dir)))
     }
 
-    async fn attach(&self, _: &Volume) -> Result<Source, Status> {
+    async fn attach(&self, _: &NodeVolume) -> Result<Source, Status> {
         *self.attach_count.lock() += 1;
         Ok((self.source)(&self.dir))
     }
@@ -115,12 +115,12 @@ impl Storage for TestStorage {
         Ok(())
     }
 
-    async fn record(&self, _: &Volume) -> Result<Record, Status> {
+    async fn record(&self, _: &NodeVolume) -> Result<Record, Status> {
         (self.before_lookup)(&self.dir);
         self.records.lock().last().copied().ok_or_else(|| Status::internal("the cloud is down"))
     }
 
-    async fn set_record(&self, _: &Volume, record: Record) -> Result<(), Status> {
+    async fn set_record(&self, _: &NodeVolume, record: Record) -> Result<(), Status> {
         if self.refused_record == Some(record) {
             return Err(Status::internal("the cloud is down"));
         }
@@ -128,7 +128,7 @@ impl Storage for TestStorage {
         Ok(())
     }
 
-    async fn mkfs_options(&self, _: &Volume) -> Result<Vec<String>, Status> {
+    async fn mkfs_options(&self, _: &NodeVolume) -> Result<Vec<String>, Status> {
         Ok(self.mkfs_options.split_whitespace().map(str::to_owned).collect())
     }
 }

@@ -192,10 +192,10 @@ fn getters_of_the_volume_and_source_structs_return_the_values_that_the_structs_w
     let volume_capability = node.capability();
     let request =
         NodeStageVolumeRequest { staging_target_path, volume_capability, ..Default::default() };
-    let volume = Volume::try_from(request).unwrap();
+    let volume = NodeVolume::try_from(request).unwrap();
     assert_eq!((volume.fs_type(), volume.access_mode()), (Some("xfs"), node.mode));
     assert_eq!(volume.mount_options(), ["noatime", "discard", "ro"]);
-    assert_eq!(Volume::new("volume").fs_type(), None);
+    assert_eq!(NodeVolume::new("volume").fs_type(), None);
 
     let source = (node.storage.source)(Path::new("/dev/sda"));
     let disk = source.as_disk().unwrap();

@@ -91,8 +91,6 @@ pub mod observation;
 mod temporary;
 pub mod verify;
 
-#[doc(hidden)]
-pub use csi_manifests::sidecars;
 pub use explain::{explain, explain_complete};
 #[cfg(feature = "fake-plugin")]
 pub use fake_plugin::{FakePlugin, Fault};

@@ -25,8 +25,8 @@ use tokio::time::sleep;
 
 use crate::{Observation, ObserveOptions, observe};
 
+pub use csi_identity::printable;
 pub use csi_manifests::Location;
-pub use escape::printable;
 pub use finding::Finding;
 pub use listing::Listing;
 pub use report::{Annotated, Detail, Incomplete, Notes, Verdict};

@@ -91,19 +91,6 @@ pub fn connect(config: Config) -> kube::Result<Client> {
     ApiServer::new(config, None)?.new_client(FEW_CONCURRENT_REQUESTS, None)
 }
 
-/// Creates a client like [`connect`], and loads the credentials immediately. If the kubeconfig has
-/// a login plugin (`exec`), that plugin runs now, and is killed if it takes longer than `timeout`.
-///
-/// Dropping the future kills the plugin too. If the plugin fails or is killed at a password prompt,
-/// the terminal's echo is turned on again.
-///
-/// # Errors
-///
-/// Fails like [`connect`], and if the credentials cannot be read or the login plugin fails.
-pub async fn log_in(config: Config, timeout: Duration) -> Result<Client, ConnectError> {
-    ApiServer::new(config, None)?.log_in(timeout).await
-}
-
 /// The address, TLS settings, proxy and credentials of an API server. All clients that are created
 /// from one `ApiServer` share the credentials, but no connections.
 pub(crate) struct ApiServer {
@@ -159,7 +146,10 @@ impl ApiServer {
     }
 
     /// Runs the login plugin, if the kubeconfig has one, and creates a client.
-    async fn log_in(self: &Arc<Self>, timeout: Duration) -> Result<Client, ConnectError> {
+    pub(crate) async fn log_in(
+        self: &Arc<Self>,
+        timeout: Duration,
+    ) -> Result<Client, ConnectError> {
         self.credentials_provider.log_in(timeout).await?;
         self.new_client(FEW_CONCURRENT_REQUESTS, None)
             .map_err(|error| ConnectError::from_error(&error))

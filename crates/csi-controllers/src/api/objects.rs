@@ -1,7 +1,8 @@
 //! Reads and writes Kubernetes objects of one kind.
 //!
-//! [`Api`] replaces kube's `Api`, which logs a whole response that it cannot parse, fails a whole
-//! list because of one object, and mistakes a missing API for a missing object.
+//! [`Api`] replaces kube's `Api`, which logs a whole response that it cannot parse, and mistakes
+//! a missing API for a missing object. Here, an object that cannot be parsed never fails its list.
+//! With kube, each caller would have to use `DeserializeGuard` for that.
 
 use std::any::TypeId;
 use std::borrow::Borrow;

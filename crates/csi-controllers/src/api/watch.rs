@@ -15,8 +15,7 @@
 //!
 //! During a resync, a controller receives no new changes for that resource.
 //!
-//! kube's `watcher` is not used, because it has no resync, and stops permanently at an object that
-//! it cannot parse.
+//! kube's `watcher` is not used, because it has no resync.
 
 mod event_stream;
 mod session;

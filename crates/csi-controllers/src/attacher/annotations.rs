@@ -28,7 +28,7 @@ const PUBLISH_SECRET_ANNOTATION: &str = "csi-identity/publish-secret";
 /// tool, which copies annotations but not the UID.
 const ATTACHMENT_UID_ANNOTATION: &str = "csi-identity/attachment-uid";
 /// The VolumeAttachment annotation that lists, as JSON, the CSI node IDs that the node had before
-/// its machine was replaced. Only older releases of this attacher write the annotation.
+/// its machine was replaced. The attacher reads this annotation, but does not add it.
 const EARLIER_NODE_IDS_ANNOTATION: &str = "csi-identity/earlier-node-ids";
 
 /// The volume handle and the Secret that are needed to detach a disk.
@@ -94,8 +94,8 @@ pub(super) fn why_attachment_may_be_copy(attachment: &VolumeAttachment) -> Optio
         let is_copy = Some(recorded_uid) != attachment.metadata.uid.as_ref();
         return is_copy.then_some("this VolumeAttachment may be a copy from another cluster");
     }
-    // external-attacher and older releases record no UID. A copy is created without its status, so
-    // it has a node ID but is not attached.
+    // The UID can be missing, for example after external-attacher. A copy is created without its
+    // status, so it has a node ID but is not attached.
     let is_unconfirmed =
         annotations.contains_key(NODE_ID_ANNOTATION) && !super::is_attached(attachment);
     is_unconfirmed.then_some(

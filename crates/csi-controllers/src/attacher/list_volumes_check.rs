@@ -104,7 +104,7 @@ pub(super) fn start(
     watches.spawn(async move {
         let context = &reconciler.context;
         loop {
-            sleep(context.config.reconcile_sync).await;
+            sleep(context.config.cluster.reconcile_sync).await;
             if context.driver_watch.check_ready().is_err() {
                 continue;
             }
@@ -303,7 +303,8 @@ async fn list_published_node_ids(
     context: &ControllerContext,
 ) -> Result<PublishedNodeIds, ReconcileError> {
     let ControllerContext { driver_client, config, .. } = context;
-    let mut request = ListVolumesRequest { max_entries: config.max_entries, ..Default::default() };
+    let mut request =
+        ListVolumesRequest { max_entries: config.settings.max_entries, ..Default::default() };
     let mut published = HashMap::new();
     // Tokens are opaque and pages may be empty, so only a timeout can detect an endless list.
     let timeout = config.call_timeout(Controller::Attacher);

@@ -1,10 +1,9 @@
-//! Computes the final value of each setting at startup, from the options, the flags and the
-//! defaults.
+//! Holds the controllers' configuration, and computes the values that depend on several flags.
 
 mod feature_gates;
 mod flag_warnings;
 
-use std::num::{NonZeroU32, NonZeroUsize};
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,26 +11,23 @@ use csi_identity::AgentOptions;
 use tokio::sync::watch;
 
 pub(crate) use self::feature_gates::FeatureGates;
-use crate::config::tuning_flags::{DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX};
+use crate::config::flags::{
+    DEFAULT_IMMEDIATE_TOPOLOGY, DEFAULT_RESYNC_PERIOD, DEFAULT_RESYNC_PERIOD_ON_NODE,
+    DEFAULT_SNAPSHOT_NAME_PREFIX, DEFAULT_VOLUME_NAME_PREFIX,
+};
 use crate::{ClusterOptions, Controller, IdentityOptions, Options, Settings};
 
-/// The default time between two resyncs, in which the controllers read all Kubernetes objects
-/// again, if one process manages the whole cluster. external-attacher and external-resizer use the
-/// same period.
-const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
-/// The default time between two resyncs, in which the controllers read all Kubernetes objects
-/// again, if each node manages its own volumes. The period is long, because every node reads the
-/// objects.
-const DEFAULT_RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
-
-/// The final configuration of the controllers. Most fields are named after their flag, and the
-/// flag's help text explains them.
+/// The final configuration of the controllers.
+///
+/// A flag that is used as given is read from `settings` or `cluster`. A flag that has a field or a
+/// method here must be read through that field or method.
 #[derive(Debug)]
 pub(crate) struct ResolvedConfig {
+    pub(crate) settings: Settings,
+    /// The options for the whole cluster, or their defaults if the process has no such options.
+    pub(crate) cluster: ClusterOptions,
+
     pub(crate) deployment: DeploymentMode,
-    /// Whether `--node-deployment` is set. The controllers on each node then behave like the
-    /// upstream sidecars with that flag, and need only the RBAC permissions of those sidecars.
-    pub(crate) node_deployment: bool,
     pub(crate) controllers: Vec<Controller>,
     pub(crate) features: FeatureGates,
     /// The values of `--publish-identity` and `--startup-taint`. They can change while the
@@ -48,9 +44,6 @@ pub(crate) struct ResolvedConfig {
     pub(crate) warnings: Vec<String>,
 
     pub(crate) api_server: Option<kube::Config>,
-    pub(crate) kube_api_qps: Option<f64>,
-    pub(crate) kube_api_burst: NonZeroU32,
-    pub(crate) retry_interval_start: Duration,
     /// The longest delay before a retry: `--retry-interval-max`, or `--resync-period` if that is
     /// shorter.
     pub(crate) max_backoff: Duration,
@@ -58,35 +51,11 @@ pub(crate) struct ResolvedConfig {
     /// Whether the controllers pause while the driver is not ready. The value can change while the
     /// controllers run.
     pub(crate) gate_on_readiness: watch::Sender<bool>,
-    pub(crate) probe_interval: Duration,
-    /// The timeout of driver calls for all controllers, or `None` if each controller uses its
-    /// default.
-    timeout: Option<Duration>,
-    worker_threads: Option<NonZeroUsize>,
-    /// The timeout and worker count of each controller, from flags such as `--attach-timeout` and
-    /// `--attach-workers`.
-    controller_limits: [ControllerLimits; 4],
-
-    pub(crate) leader_election_namespace: Option<String>,
-    pub(crate) leader_election_lease_duration: Duration,
-    pub(crate) leader_election_renew_deadline: Duration,
-    pub(crate) leader_election_retry_period: Option<Duration>,
-    pub(crate) leader_election_labels: Vec<(String, String)>,
 
     pub(crate) volume_name_format: NameFormat,
-    pub(crate) default_fstype: String,
-    pub(crate) extra_create_metadata: bool,
-    pub(crate) controller_publish_readonly: bool,
-    pub(crate) ignore_topology: bool,
-    pub(crate) strict_topology: bool,
+    pub(crate) snapshot_name_format: NameFormat,
+    pub(crate) group_snapshot_name_format: NameFormat,
     pub(crate) immediate_topology: bool,
-    pub(crate) prevent_volume_mode_conversion: bool,
-    pub(crate) delete_static_volumes: bool,
-    pub(crate) cloning_protection_threads: NonZeroUsize,
-    pub(crate) snapshot_orphan_sweep_interval: Option<Duration>,
-    pub(crate) node_deployment_immediate_binding: bool,
-    pub(crate) node_deployment_base_delay: Option<Duration>,
-    pub(crate) node_deployment_max_delay: Duration,
 
     /// Whether the provisioner publishes CSIStorageCapacity objects (`--enable-capacity`). The
     /// value is `None` if each node manages its own volumes. The provisioner then publishes the
@@ -96,23 +65,6 @@ pub(crate) struct ResolvedConfig {
     /// on. With `None`, this pod is the owner if its UID is known, and otherwise the objects have
     /// no owner.
     pub(crate) capacity_owner_level: Option<u32>,
-    pub(crate) capacity_namespace: Option<String>,
-    pub(crate) capacity_poll_interval: Duration,
-    pub(crate) capacity_threads: NonZeroUsize,
-    pub(crate) capacity_for_immediate_binding: bool,
-    pub(crate) kube_api_capacity_qps: Option<f64>,
-    pub(crate) kube_api_capacity_burst: NonZeroU32,
-
-    pub(crate) reconcile_sync: Duration,
-    pub(crate) max_entries: i32,
-
-    pub(crate) resize_timeout: Option<Duration>,
-    pub(crate) modify_timeout: Option<Duration>,
-    pub(crate) handle_volume_inuse_error: bool,
-    pub(crate) extra_modify_metadata: bool,
-
-    pub(crate) snapshot_name_format: NameFormat,
-    pub(crate) group_snapshot_name_format: NameFormat,
 }
 
 /// How the processes of a driver divide the work on volumes.
@@ -136,12 +88,12 @@ pub(crate) struct NameFormat {
     pub(crate) uid_digits: Option<usize>,
 }
 
-/// The values of the flags that apply to only one controller, such as `--attach-timeout`.
-#[derive(Debug)]
-struct ControllerLimits {
-    controller: Controller,
-    timeout: Option<Duration>,
-    workers: Option<NonZeroUsize>,
+impl NameFormat {
+    /// A negative or missing `uuid_length` means the whole UID.
+    fn new(prefix: &str, uuid_length: Option<i64>) -> Self {
+        let uid_digits = uuid_length.and_then(|length| length.try_into().ok());
+        Self { prefix: prefix.to_owned(), uid_digits }
+    }
 }
 
 impl ResolvedConfig {
@@ -155,9 +107,6 @@ impl ResolvedConfig {
             Some(_) => DeploymentMode::SingleReplica,
         };
         let flag_warnings = flag_warnings::collect_flag_warnings(deployment, &options, &settings);
-        if let Some(cluster) = &options.cluster {
-            cluster.copy_deprecated_fields_to(&mut settings);
-        }
         let (mut features, mut warnings) = FeatureGates::parse(&settings.feature_gates);
         features.group_snapshots &= settings.enable_volume_group_snapshots;
         warnings.extend(flag_warnings);
@@ -171,22 +120,21 @@ impl ResolvedConfig {
         controllers.sort_by_key(|controller| *controller as u8);
         controllers.dedup();
         let enable_capacity = options.cluster.as_ref().map(|cluster| cluster.enable_capacity);
-        let cluster = options.cluster.unwrap_or_default();
-        let is_default_timeout = agent.timeout == AgentOptions::default().timeout;
+        if agent.timeout != AgentOptions::default().timeout {
+            settings.timeout.get_or_insert(agent.timeout);
+        }
         let owner_level = settings.capacity_ownerref_level;
         // A negative level means that the CSIStorageCapacity objects have no owner.
         let pod_uid =
             if owner_level.is_some_and(|level| level < 0) { None } else { options.pod_uid };
-        let to_digit_count = |length: i64| length.try_into().ok();
         let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         let resync_period = Some(settings.resync_period).filter(|period| !period.is_zero());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut config = Self {
             deployment,
-            node_deployment: settings.node_deployment,
             controllers,
             features,
-            identity_options: watch::Sender::new(settings.identity),
+            identity_options: watch::Sender::new(settings.identity.clone()),
             state_dir: options.state_dir,
             node_name: non_empty(options.node_name),
             pod_name: non_empty(options.pod_name),
@@ -195,9 +143,6 @@ impl ResolvedConfig {
             warnings,
 
             api_server: options.api_server,
-            kube_api_qps: settings.kube_api_qps,
-            kube_api_burst: settings.kube_api_burst,
-            retry_interval_start: settings.retry_interval_start,
             max_backoff: settings
                 .retry_interval_max
                 .min(resync_period.unwrap_or(DEFAULT_RESYNC_PERIOD)),
@@ -208,86 +153,26 @@ impl ResolvedConfig {
                 }
             }),
             gate_on_readiness: watch::Sender::new(settings.gate_on_readiness),
-            probe_interval: settings.probe_interval,
-            timeout: settings.timeout.or((!is_default_timeout).then_some(agent.timeout)),
-            worker_threads: settings.worker_threads,
-            controller_limits: [
-                ControllerLimits {
-                    controller: Controller::Provisioner,
-                    timeout: settings.provision_timeout,
-                    workers: settings.provision_workers,
-                },
-                ControllerLimits {
-                    controller: Controller::Attacher,
-                    timeout: settings.attach_timeout,
-                    workers: settings.attach_workers,
-                },
-                // The resizer has a separate timeout for each of its two CSI methods.
-                ControllerLimits {
-                    controller: Controller::Resizer,
-                    timeout: None,
-                    workers: settings.resize_workers,
-                },
-                ControllerLimits {
-                    controller: Controller::Snapshotter,
-                    timeout: settings.snapshot_timeout,
-                    workers: settings.snapshot_workers,
-                },
-            ],
 
-            leader_election_namespace: cluster.leader_election_namespace,
-            leader_election_lease_duration: settings.leader_election_lease_duration,
-            leader_election_renew_deadline: settings.leader_election_renew_deadline,
-            leader_election_retry_period: settings.leader_election_retry_period,
-            leader_election_labels: settings.leader_election_labels,
-
-            volume_name_format: NameFormat {
-                prefix: settings
-                    .volume_name_prefix
-                    .unwrap_or_else(|| DEFAULT_VOLUME_NAME_PREFIX.to_owned()),
-                uid_digits: settings.volume_name_uuid_length.and_then(to_digit_count),
-            },
-            default_fstype: settings.default_fstype,
-            extra_create_metadata: settings.extra_create_metadata,
-            controller_publish_readonly: cluster.controller_publish_readonly,
-            ignore_topology: !features.topology,
-            strict_topology: cluster.strict_topology,
-            immediate_topology: settings.immediate_topology.unwrap_or(true),
-            prevent_volume_mode_conversion: settings.prevent_volume_mode_conversion,
-            delete_static_volumes: settings.delete_static_volumes,
-            cloning_protection_threads: settings.cloning_protection_threads,
-            snapshot_orphan_sweep_interval: settings.snapshot_orphan_sweep_interval,
-            node_deployment_immediate_binding: settings.node_deployment_immediate_binding,
-            node_deployment_base_delay: settings.node_deployment_base_delay,
-            node_deployment_max_delay: settings.node_deployment_max_delay,
+            volume_name_format: NameFormat::new(
+                settings.volume_name_prefix.as_deref().unwrap_or(DEFAULT_VOLUME_NAME_PREFIX),
+                settings.volume_name_uuid_length,
+            ),
+            snapshot_name_format: NameFormat::new(
+                settings.snapshot_name_prefix.as_deref().unwrap_or(DEFAULT_SNAPSHOT_NAME_PREFIX),
+                settings.snapshot_name_uuid_length,
+            ),
+            group_snapshot_name_format: NameFormat::new(
+                &settings.groupsnapshot_name_prefix,
+                Some(settings.groupsnapshot_name_uuid_length),
+            ),
+            immediate_topology: settings.immediate_topology.unwrap_or(DEFAULT_IMMEDIATE_TOPOLOGY),
 
             enable_capacity,
             capacity_owner_level: owner_level.and_then(|level| level.try_into().ok()),
-            capacity_namespace: settings.capacity_namespace,
-            capacity_poll_interval: settings.capacity_poll_interval,
-            capacity_threads: settings.capacity_threads,
-            capacity_for_immediate_binding: settings.capacity_for_immediate_binding,
-            kube_api_capacity_qps: settings.kube_api_capacity_qps,
-            kube_api_capacity_burst: settings.kube_api_capacity_burst,
 
-            reconcile_sync: cluster.reconcile_sync,
-            max_entries: settings.max_entries,
-
-            resize_timeout: settings.resize_timeout,
-            modify_timeout: settings.modify_timeout,
-            handle_volume_inuse_error: settings.handle_volume_inuse_error,
-            extra_modify_metadata: cluster.extra_modify_metadata,
-
-            snapshot_name_format: NameFormat {
-                prefix: settings
-                    .snapshot_name_prefix
-                    .unwrap_or_else(|| DEFAULT_SNAPSHOT_NAME_PREFIX.to_owned()),
-                uid_digits: settings.snapshot_name_uuid_length.and_then(to_digit_count),
-            },
-            group_snapshot_name_format: NameFormat {
-                prefix: settings.groupsnapshot_name_prefix,
-                uid_digits: to_digit_count(settings.groupsnapshot_name_uuid_length),
-            },
+            settings,
+            cluster: options.cluster.unwrap_or_default(),
         };
         config.correct_invalid_durations();
         config
@@ -297,28 +182,39 @@ impl ResolvedConfig {
         self.controllers.contains(&controller)
     }
 
-    /// Returns the timeout of a controller's driver calls. The defaults are the same as in the
-    /// upstream sidecars.
+    /// Returns the timeout of a controller's driver calls.
     pub(crate) fn call_timeout(&self, controller: Controller) -> Duration {
-        let default = default_call_timeout(controller);
-        let own_timeout = self.limits_of(controller).and_then(|limits| limits.timeout);
-        own_timeout.or(self.timeout).filter(|timeout| !timeout.is_zero()).unwrap_or(default)
+        let own_timeout = match controller {
+            Controller::Provisioner => self.settings.provision_timeout,
+            Controller::Attacher => self.settings.attach_timeout,
+            // The resizer has a separate timeout for each of its two CSI methods.
+            Controller::Resizer => None,
+            Controller::Snapshotter => self.settings.snapshot_timeout,
+        };
+        let timeout = own_timeout.or(self.settings.timeout).filter(|timeout| !timeout.is_zero());
+        timeout.unwrap_or(controller.default_timeout())
     }
 
     /// Returns the timeout of the calls that query the driver's name and capabilities. Flags such
     /// as `--provision-timeout` do not apply, because users can set them to hours, and all
     /// controllers wait for these calls.
     pub(crate) fn startup_timeout(&self) -> Duration {
-        let shortest_default = self.controllers.iter().copied().map(default_call_timeout).min();
-        let timeout = self.timeout.filter(|timeout| !timeout.is_zero());
+        let shortest_default =
+            self.controllers.iter().copied().map(Controller::default_timeout).min();
+        let timeout = self.settings.timeout.filter(|timeout| !timeout.is_zero());
         timeout.or(shortest_default).unwrap_or(AgentOptions::default().timeout)
     }
 
     /// Returns how many objects of one kind a controller reconciles at the same time.
     pub(crate) fn worker_count(&self, controller: Controller) -> usize {
-        let default = if controller == Controller::Provisioner { 100 } else { 10 };
-        let own_workers = self.limits_of(controller).and_then(|limits| limits.workers);
-        own_workers.or(self.worker_threads).map_or(default, NonZeroUsize::get)
+        let own_workers = match controller {
+            Controller::Provisioner => self.settings.provision_workers,
+            Controller::Attacher => self.settings.attach_workers,
+            Controller::Resizer => self.settings.resize_workers,
+            Controller::Snapshotter => self.settings.snapshot_workers,
+        };
+        let workers = own_workers.or(self.settings.worker_threads);
+        workers.map_or(controller.default_worker_count(), NonZeroUsize::get)
     }
 
     /// Whether Probe has to be called periodically, because `--gate-on-readiness`,
@@ -332,10 +228,6 @@ impl ResolvedConfig {
         self.pod_name.clone().unwrap_or_else(host_name)
     }
 
-    fn limits_of(&self, controller: Controller) -> Option<&ControllerLimits> {
-        self.controller_limits.iter().find(|limits| limits.controller == controller)
-    }
-
     /// Corrects a `--reconcile-sync` of zero, and leader election durations that contradict each
     /// other. Adds a warning for each correction.
     ///
@@ -344,8 +236,8 @@ impl ResolvedConfig {
     /// deadline shorter than the lease duration.
     fn correct_invalid_durations(&mut self) {
         let warnings = &mut self.warnings;
-        if self.reconcile_sync.is_zero() {
-            self.reconcile_sync = ClusterOptions::default().reconcile_sync;
+        if self.cluster.reconcile_sync.is_zero() {
+            self.cluster.reconcile_sync = ClusterOptions::default().reconcile_sync;
             warnings.push("--reconcile-sync must be more than 0; using the default".to_owned());
         }
         let mut shorten_below =
@@ -358,14 +250,14 @@ impl ResolvedConfig {
                     ));
                 }
             };
-        let deadline = &mut self.leader_election_renew_deadline;
+        let deadline = &mut self.settings.leader_election_renew_deadline;
         shorten_below(
             "renew-deadline",
             deadline,
             "lease duration",
-            self.leader_election_lease_duration,
+            self.settings.leader_election_lease_duration,
         );
-        if let Some(period) = &mut self.leader_election_retry_period {
+        if let Some(period) = &mut self.settings.leader_election_retry_period {
             shorten_below("retry-period", period, "renew deadline", *deadline);
         }
     }
@@ -383,14 +275,6 @@ pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-fn default_call_timeout(controller: Controller) -> Duration {
-    Duration::from_secs(match controller {
-        Controller::Provisioner | Controller::Resizer => 10,
-        Controller::Attacher => 15,
-        Controller::Snapshotter => 60,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -405,14 +289,14 @@ mod tests {
         #[command(flatten)]
         options: Options,
         #[command(flatten)]
-        cluster: ClusterOptions,
+        cluster: crate::ClusterFlags,
         #[command(flatten)]
         settings: Settings,
     }
 
     fn config_from_flags(flags: &str) -> ResolvedConfig {
         let args = TestArgs::try_parse_from(flags.split_whitespace()).unwrap();
-        let options = Options { cluster: Some(args.cluster), ..args.options };
+        let options = Options { cluster: Some(args.cluster.into()), ..args.options };
         ResolvedConfig::new(&args.agent, options, args.settings)
     }
 
@@ -457,6 +341,11 @@ mod tests {
             ("--max-entries=5 --kube-api-qps=5 --kube-api-burst=20", ""),
             ("--reconcile-sync=0", "--reconcile-sync must be more than 0; using the default"),
             ("--modify-timeout=1m", "--modify-timeout has no effect without the resizer"),
+            ("--default-fstype=xfs", ""),
+            (
+                "--extra-create-metadata",
+                "--extra-create-metadata has no effect without the provisioner",
+            ),
             ("--kube-api-burst=20", "--kube-api-burst has no effect without --kube-api-qps"),
             (
                 "--leader-election-lease-duration=8s",
@@ -474,51 +363,14 @@ mod tests {
     }
 
     #[test]
-    #[expect(deprecated, reason = "existing drivers set these fields")]
-    fn a_deprecated_cluster_option_takes_effect_unless_the_setting_that_replaces_it_is_also_set() {
-        let cluster = ClusterOptions {
-            leader_election: true,
-            ignore_topology: true,
-            immediate_topology: false,
-            default_fstype: "xfs".to_owned(),
-            capacity_owner: Some(2),
-            extra_create_metadata: true,
-            volume_name_prefix: "old".to_owned(),
-            volume_name_digits: Some(8),
-            snapshot_name_prefix: "old".to_owned(),
-            snapshot_name_digits: Some(9),
-            ..ClusterOptions::default()
-        };
-        let controllers = vec![Controller::Provisioner];
-        let options = Options { controllers, cluster: Some(cluster), ..Options::default() };
-        let settings =
-            Settings { volume_name_prefix: Some("new".to_owned()), ..Settings::default() };
-        let config = ResolvedConfig::new(&AgentOptions::default(), options, settings);
-        assert!(config.ignore_topology && !config.immediate_topology);
-        assert!(config.extra_create_metadata && config.warnings.is_empty());
-        assert_eq!((&*config.default_fstype, config.capacity_owner_level), ("xfs", Some(2)));
-        assert_eq!(
-            (&*config.volume_name_format.prefix, config.volume_name_format.uid_digits),
-            ("new", Some(8))
-        );
-        assert_eq!(
-            (&*config.snapshot_name_format.prefix, config.snapshot_name_format.uid_digits),
-            ("old", Some(9))
-        );
-    }
-
-    #[test]
     fn the_volume_name_flags_and_the_feature_gates_flag_are_applied_to_the_controllers_configuration()
      {
         let flags =
             "--volume-name-prefix=k8s --volume-name-uuid-length=10 --feature-gates=Topology=0";
         let ResolvedConfig {
-            volume_name_format: volume_names,
-            ignore_topology,
-            immediate_topology,
-            ..
+            volume_name_format: volume_names, features, immediate_topology, ..
         } = config_from_flags(flags);
         assert_eq!((&*volume_names.prefix, volume_names.uid_digits), ("k8s", Some(10)));
-        assert!(ignore_topology && immediate_topology);
+        assert!(!features.topology && immediate_topology);
     }
 }

@@ -66,7 +66,7 @@ pub(super) fn start(
         return;
     }
     watch_storage_classes(context, watches);
-    let configured_namespace = config.capacity_namespace.as_deref();
+    let configured_namespace = config.settings.capacity_namespace.as_deref();
     let namespace = configured_namespace.unwrap_or(capacity_client.default_namespace()).to_owned();
     let api = Api::namespaced(capacity_client, &namespace);
     let watched_versions = watch_capacity_objects(context, watches, api.clone());
@@ -178,7 +178,7 @@ impl CapacityPublisher {
     async fn run(&self) -> Infallible {
         let ControllerContext { config, capacity_changes, mut driver_watch, .. } =
             self.context.clone();
-        let first_backoff = config.retry_interval_start;
+        let first_backoff = config.settings.retry_interval_start;
         let mut backoff = first_backoff;
         let mut state = None;
         let mut next_poll = Instant::now();
@@ -198,7 +198,7 @@ impl CapacityPublisher {
             let reusable_state = state.take().filter(|state| self.can_reuse(state, &changes));
             let result = self.refresh(reusable_state, &changes, &mut failed_calls).await;
             if is_full_refresh {
-                next_poll = Instant::now() + config.capacity_poll_interval;
+                next_poll = Instant::now() + config.settings.capacity_poll_interval;
             }
             match result {
                 Ok(new_state) => {
@@ -267,8 +267,9 @@ impl CapacityPublisher {
         let mut classes = self.classes.list().await?;
         classes.retain(|class| driver.in_tree_plugin_named(&class.provisioner).is_none());
         // The scheduler does not check the capacity of a StorageClass with immediate binding.
-        classes
-            .retain(|class| !has_immediate_binding(class) || config.capacity_for_immediate_binding);
+        classes.retain(|class| {
+            !has_immediate_binding(class) || config.settings.capacity_for_immediate_binding
+        });
         let mut desired = BTreeMap::new();
         for class in &classes {
             for segment in &segments {
@@ -284,7 +285,7 @@ impl CapacityPublisher {
 
         failed_calls.retain(|key| desired.contains_key(key));
         // Each update has only one batch of retries, because calls that hang delay all other pairs.
-        let retries = failed_calls.due_retries(config.capacity_threads.get());
+        let retries = failed_calls.due_retries(config.settings.capacity_threads.get());
         desired.retain(|key, (class, segment)| {
             let is_new = !published.contains(key) && !failed_calls.contains(key);
             is_new
@@ -292,7 +293,7 @@ impl CapacityPublisher {
                 || changes.iter().any(|change| change_affects(change, class, segment))
         });
         let outdated: Vec<_> = desired.into_iter().collect();
-        for batch in outdated.chunks(config.capacity_threads.get()) {
+        for batch in outdated.chunks(config.settings.capacity_threads.get()) {
             let queries =
                 batch.iter().map(|(_, (class, segment))| self.query_capacity(class, segment));
             let responses = join_all(queries).await;

@@ -74,8 +74,8 @@ pub(super) struct ProvisioningRequest {
     /// Whether the volume that CreateVolume creates has certainly never had a PV. If true, no pod
     /// can have used the volume.
     ///
-    /// The field becomes false just before the PV is created. It is also false in a request that an
-    /// older release has saved without this field.
+    /// The field becomes false just before the PV is created. It is also false if a state file
+    /// lacks this field.
     #[serde(default)]
     pub(super) never_had_pv: bool,
     /// The volume from a successful CreateVolume response. It is kept in memory until its PV has
@@ -187,7 +187,7 @@ impl ProvisioningRequest {
     ) -> Result<CreateVolumeRequest, String> {
         let fs_type = self.fs_type(config)?;
         let mut parameters = parameters_for_driver(self.class.parameters.iter().flatten());
-        if config.extra_create_metadata {
+        if config.settings.extra_create_metadata {
             parameters.extend(extra_metadata_parameters(&self.pvc_id().key, &self.name));
         }
         Ok(CreateVolumeRequest {
@@ -214,7 +214,8 @@ impl ProvisioningRequest {
     ) -> PersistentVolume {
         let spec = &self.spec;
         let access_modes = spec.access_modes.as_deref().unwrap_or_default();
-        let is_read_only = config.controller_publish_readonly && access_modes == ["ReadOnlyMany"];
+        let is_read_only =
+            config.cluster.controller_publish_readonly && access_modes == ["ReadOnlyMany"];
         let mut volume_attributes = BTreeMap::from([(
             "storage.kubernetes.io/csiProvisionerIdentity".to_owned(),
             driver.provisioner_identity.clone(),
@@ -327,7 +328,7 @@ impl ProvisioningRequest {
             .filter(|value| !value.is_empty())
             .collect();
         match fs_types[..] {
-            [] => Ok(config.default_fstype.clone()),
+            [] => Ok(config.settings.default_fstype.clone()),
             [fs_type] => Ok(fs_type.clone()),
             _ => Err(format!(
                 "the StorageClass sets the filesystem twice, in fstype and {FS_TYPE_PARAMETER}"
@@ -610,7 +611,7 @@ mod tests {
             (json!({"csi.storage.k8s.io/fstype": ""}), "ext3", 0),
         ] {
             let mut config = ResolvedConfig::default();
-            config.default_fstype = "ext3".into();
+            config.settings.default_fstype = "ext3".into();
             let request = example_request(json!({}), json!({"parameters": parameters}))
                 .to_create_volume_request(&local_driver(), &config)
                 .unwrap();

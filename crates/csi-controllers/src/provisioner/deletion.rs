@@ -156,7 +156,7 @@ fn next_step(pv: &PersistentVolume, driver: &DriverInfo, config: &ResolvedConfig
         }
         _ => return DeletionStep::Nothing,
     }
-    let is_kept = !config.delete_static_volumes && !driver.has_provisioned_pv(pv);
+    let is_kept = !config.settings.delete_static_volumes && !driver.has_provisioned_pv(pv);
     let uses_finalizer = config.features.pv_finalizer && !is_kept;
     // The finalizer can come from a backup, or from a provisioner with other flags.
     if is_being_deleted && has_finalizer && !uses_finalizer {

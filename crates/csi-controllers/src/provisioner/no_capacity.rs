@@ -213,7 +213,8 @@ impl NoCapacityReporter {
     /// Returns None if this node is not one of those nodes, or if some node has free space.
     async fn reporting_rank(&self, class_name: &str) -> Result<Option<u32>, ReconcileError> {
         let ControllerContext { client, driver, config, .. } = &self.context;
-        let namespace = config.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
+        let namespace =
+            config.settings.capacity_namespace.as_deref().unwrap_or(client.default_namespace());
         let api = Api::<CSIStorageCapacity>::namespaced(client.clone(), namespace);
         let query = ListParams::default().labels(&format!("{DRIVER_NAME_LABEL}={}", driver.name));
         let mut objects_of_class = 0;

@@ -190,12 +190,13 @@ impl NodeAssignmentReconciler {
         let node = &self.node.name;
         let default_round = self.node_count.interval_for_all_nodes(NODE_SLOT_INTERVAL).await;
         let round = config
+            .settings
             .node_deployment_base_delay
             .unwrap_or(default_round)
-            .min(config.node_deployment_max_delay);
+            .min(config.settings.node_deployment_max_delay);
         // After this node has failed to create the volume, it lets the other nodes try first.
         let backoff = round
-            .max(config.retry_interval_start)
+            .max(config.settings.retry_interval_start)
             .saturating_mul(2_u32.saturating_pow(pvc.failed_selections) - 1);
         let slot_start = round.mul_f64(pvc.slot) + backoff.min(config.max_backoff);
         attempts.require_step_age(slot_start)?;
@@ -273,7 +274,7 @@ impl NodeAssignmentReconciler {
         let Some(class) = classes.iter().find(|class| class.name_any() == pvc.class_name) else {
             return Err(format!("the driver has no StorageClass {}", pvc.class_name).into());
         };
-        if !has_immediate_binding(class) || !config.node_deployment_immediate_binding {
+        if !has_immediate_binding(class) || !config.settings.node_deployment_immediate_binding {
             return Ok(false);
         }
         check_allowed_topologies(class, &self.node.topology)?;

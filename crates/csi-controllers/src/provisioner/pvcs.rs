@@ -439,7 +439,7 @@ impl PvcReconciler {
             namespace: &pvc_id.key.namespace,
             size_bytes: requested_bytes(spec)?,
             volume_mode: spec.volume_mode.as_deref().unwrap_or("Filesystem"),
-            may_convert_mode: !config.prevent_volume_mode_conversion,
+            may_convert_mode: !config.settings.prevent_volume_mode_conversion,
             in_tree_plugin: driver.in_tree_plugin_named(&class.provisioner),
         };
         let read_at = Instant::now();
@@ -469,7 +469,7 @@ impl PvcReconciler {
             pvc_name: request.pvc_ref.name.as_deref().unwrap_or_default(),
             selected_node: request.selected_node.as_deref(),
             allowed_topologies: request.class.allowed_topologies.as_deref().unwrap_or_default(),
-            is_strict: config.strict_topology,
+            is_strict: config.cluster.strict_topology,
             uses_immediate_topology: config.immediate_topology,
         };
         let result = self.locations.choose_requirements(client, driver, topology_request).await;

@@ -98,7 +98,7 @@ impl SourceProtection {
         unfinished: &UnfinishedVolumes,
         is_leader: bool,
     ) -> Arc<Self> {
-        let worker_count = context.config.cloning_protection_threads.get();
+        let worker_count = context.config.settings.cloning_protection_threads.get();
         Arc::new(Self {
             context: ControllerContext { worker_count, ..context.clone() },
             unfinished: unfinished.clone(),

@@ -254,8 +254,8 @@ fn write_state_file(
     File::open(directory)?.sync_all()
 }
 
-/// Sets the permissions of a file or directory to `mode`, unless the path is a symlink. This is
-/// needed because earlier releases let all users read the saved CreateVolume requests.
+/// Sets the permissions of a file or directory to `mode`, unless the path is a symlink. An existing
+/// state directory can be world-readable, but the saved CreateVolume requests are private.
 fn make_private(path: &Path, mode: u32) {
     if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_symlink())
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode))

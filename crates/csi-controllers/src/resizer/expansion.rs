@@ -205,7 +205,9 @@ impl ExpansionReconciler {
         // FAILED_PRECONDITION usually means that the volume is in use, but it can also be a
         // transient error. The driver is therefore called again when the error is old enough.
         let recent_error = attempts.recent_driver_error(config.max_backoff);
-        if config.handle_volume_inuse_error && recent_error == Some(Code::FailedPrecondition) {
+        if config.settings.handle_volume_inuse_error
+            && recent_error == Some(Code::FailedPrecondition)
+        {
             self.check_pvc_unused(target.pvc).await?;
         }
         let csi = csi_conversion::csi_source(target.pv)?;

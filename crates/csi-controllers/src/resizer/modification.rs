@@ -153,7 +153,7 @@ impl ModificationReconciler {
             patch_pvc_status(client, pvc, patch).await?;
         }
         let mut parameters = class_parameters?;
-        if config.extra_modify_metadata {
+        if config.cluster.extra_modify_metadata {
             let pvc_key = ObjectKey::from_object(pvc);
             parameters.extend(extra_metadata_parameters(&pvc_key, &pv.name_any()));
         }

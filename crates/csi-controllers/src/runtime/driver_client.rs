@@ -427,7 +427,7 @@ impl DriverClient {
             provisioner_identity = format!("{provisioner_identity}-{}", node.name);
             ManagedScope::Node(node)
         } else {
-            ManagedScope::Cluster { has_topology: has_topology && !config.ignore_topology }
+            ManagedScope::Cluster { has_topology: has_topology && config.features.topology }
         };
         let wants_group_snapshots =
             config.runs_controller(Controller::Snapshotter) && config.features.group_snapshots;
@@ -469,7 +469,7 @@ impl DriverClient {
         let name = config.node_name.clone();
         // csi-snapshotter selects the snapshots of its node only by their label, and needs no
         // topology.
-        if config.node_deployment
+        if config.settings.node_deployment
             && config.controllers == [Controller::Snapshotter]
             && let Some(name) = name
         {

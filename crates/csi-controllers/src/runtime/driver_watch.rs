@@ -306,7 +306,7 @@ impl DriverWatch {
             }
             if outcome == ProbeOutcome::DriverError {
                 _ = timeout(error_pause, wait_for_change(&mut self.readiness)).await;
-                error_pause = error_pause.saturating_mul(2).min(config.probe_interval);
+                error_pause = error_pause.saturating_mul(2).min(config.settings.probe_interval);
             } else {
                 backoff.wait(Backoff::WHILE_STARTING).await;
             }

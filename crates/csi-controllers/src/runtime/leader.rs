@@ -79,7 +79,7 @@ impl<'a> LeaseCandidate<'a> {
         // The order is the same as in the upstream sidecars. Otherwise an old and a new replica
         // could use different Leases, and both would lead.
         let namespaces = [
-            config.leader_election_namespace.clone(),
+            config.cluster.leader_election_namespace.clone(),
             env::var("POD_NAMESPACE").ok(),
             fs::read_to_string(POD_NAMESPACE_FILE).ok(),
         ];
@@ -93,7 +93,7 @@ impl<'a> LeaseCandidate<'a> {
         let election = ElectionState::new(
             identity.to_owned(),
             sanitize_name(&host_name()),
-            config.leader_election_lease_duration,
+            config.settings.leader_election_lease_duration,
         );
         Self {
             leases,
@@ -123,9 +123,11 @@ impl<'a> LeaseCandidate<'a> {
         let mut failing_since = None;
         loop {
             let start = Instant::now();
-            let result =
-                timeout(self.config.leader_election_renew_deadline, self.read_and_update_lease())
-                    .await;
+            let result = timeout(
+                self.config.settings.leader_election_renew_deadline,
+                self.read_and_update_lease(),
+            )
+            .await;
             let is_holding = matches!(result, Ok(Ok(LeaseAction::Hold | LeaseAction::HandOver)));
             let holder_or_error = match result {
                 Ok(Ok(_) | Err(ReconcileError::Conflict)) => Ok(self.holder.clone()),
@@ -159,7 +161,8 @@ impl<'a> LeaseCandidate<'a> {
                 }
             }
             last_logged = Some(holder_or_error);
-            sleep(self.config.leader_election_retry_period.unwrap_or(RETRY_INTERVAL)).await;
+            sleep(self.config.settings.leader_election_retry_period.unwrap_or(RETRY_INTERVAL))
+                .await;
         }
         tracing::info!(lease, identity = self.election.identity, "holding a Lease");
     }
@@ -175,9 +178,10 @@ impl<'a> LeaseCandidate<'a> {
     /// replicas may have seen that write at once. So each write can take half of the deadline.
     /// client-go starts its deadline later, and can therefore still lead after its Lease has expired.
     pub(crate) async fn keep_renewing(&mut self, handover_wanted: &Notify) {
-        let deadline = self.config.leader_election_renew_deadline;
+        let deadline = self.config.settings.leader_election_renew_deadline;
         let default_interval = RENEW_INTERVAL.min(deadline / 3);
-        let interval = self.config.leader_election_retry_period.unwrap_or(default_interval);
+        let interval =
+            self.config.settings.leader_election_retry_period.unwrap_or(default_interval);
         let interval = interval.min(deadline / 2);
         let mut next_attempt = self.last_renewal + interval;
         loop {
@@ -287,7 +291,9 @@ impl<'a> LeaseCandidate<'a> {
             LeaseAction::Wait => {}
             LeaseAction::RequestHandover => _ = self.write_lease(&lease).await?,
             LeaseAction::Hold | LeaseAction::HandOver => {
-                lease.labels_mut().extend(self.config.leader_election_labels.iter().cloned());
+                lease
+                    .labels_mut()
+                    .extend(self.config.settings.leader_election_labels.iter().cloned());
                 self.renewed_lease = Some(self.write_lease(&lease).await?);
                 self.last_renewal = now;
             }

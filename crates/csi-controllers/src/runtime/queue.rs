@@ -185,8 +185,10 @@ impl WorkQueue {
         reconciler: Arc<W>,
     ) -> Infallible {
         let ControllerContext { config, in_flight, worker_count, mut driver_watch, .. } = context;
-        let backoff =
-            BackoffRange { first: config.retry_interval_start, longest: config.max_backoff };
+        let backoff = BackoffRange {
+            first: config.settings.retry_interval_start,
+            longest: config.max_backoff,
+        };
         let mut running = JoinSet::new();
         // Retries can be slow, so some workers stay free for objects that have not failed.
         let max_retries = worker_count - worker_count / 4;

@@ -324,8 +324,8 @@ impl SnapshotReconciler {
         handle: SnapshotHandle<'_>,
     ) -> Result<(), ReconcileError> {
         self.check_driver()?;
-        // An import with this annotation lacks the label of a member if an earlier release has made
-        // it ready, so the driver has to say whether the snapshot belongs to a group.
+        // An import with this annotation can be ready and still lack the label of a member,
+        // so the driver has to say whether the snapshot belongs to a group.
         if content.annotations().contains_key(GROUP_MEMBER_ANNOTATION) {
             let response = match self.find_existing(content, handle.clone()).await {
                 // Some drivers return this code instead of an empty list.

@@ -184,7 +184,7 @@ impl SnapshotContent {
             return Err(format!("the content is not bound to a {user_kind}"));
         };
         let mut parameters = parameters_for_driver(class_parameters);
-        if config.extra_create_metadata {
+        if config.settings.extra_create_metadata {
             let ObjectReference { name, namespace, .. } = self.spec.snapshot_ref.clone();
             for (suffix, value) in [
                 ("/name", name),

@@ -39,7 +39,7 @@ pub(super) struct AggregatedEvent {
     /// messages are equally informative, this is the latest.
     pub(super) message: String,
     /// The cause of the failure, from the Event annotation `csi-identity/cause`. Only the warnings
-    /// of our controllers have that annotation, and older releases do not write it.
+    /// of our controllers have that annotation.
     pub(super) cause: Option<FailureCause>,
     pub(super) is_warning: bool,
     /// The sum of the `count` fields of the Events that were merged into this summary.

@@ -27,16 +27,14 @@ const TRANSIENT_CODES: [&str; 4] =
 /// PVC of a force-deleted pod can be deleted before the volume is unmounted.
 const TRANSIENT_DELETION_CODES: [&str; 2] = ["code = FailedPrecondition", "FAILED_PRECONDITION"];
 /// The parts of error messages that mark an error as transient. They are used for errors without a
-/// [`FailureCause`], which come from Kubernetes, from the upstream sidecars and from older releases
-/// of our controllers.
-const TRANSIENT_TEXTS: [&str; 6] = [
+/// [`FailureCause`], which come from Kubernetes and from the upstream sidecars.
+const TRANSIENT_TEXTS: [&str; 5] = [
     "the object has been modified",
     "is still attached to node",
     // The next errors occur if the StorageClass or data source is created together with the PVC.
     "storageclass.storage.k8s.io \"",
     " not bound",
     "must have a status of Bound",
-    "has no volume yet",
 ];
 
 /// A PVC, PV, inline volume or snapshot that waits for an operation to finish.
@@ -358,18 +356,13 @@ pub(super) fn event_reasons(operation: Operation) -> &'static [&'static str] {
 
 /// Derives the cause of an error from its text, for errors that come without a [`FailureCause`].
 ///
-/// Some of the texts that this function searches for come from older releases of our controllers,
-/// and must not be changed. Current controllers set a [`FailureCause`], so their messages can be
-/// reworded freely.
+/// The texts are those of Kubernetes and the upstream sidecars. Our controllers set a
+/// [`FailureCause`], so their messages can be reworded freely.
 fn guess_cause(error: &str) -> FailureCause {
     // The patterns have the last words of the message, in reverse order.
     let last_words: Vec<_> = error.rsplitn(6, ' ').collect();
     match last_words[..] {
-        ["Ready", "not", "is", _, "snapshot", ..]
-        | ["ready", "not", "is", _, "VolumeSnapshot", ..] => FailureCause::SnapshotNotReady,
-        ["exist", "not", "does", _, "StorageClass" | "VolumeSnapshot" | "claim"] => {
-            FailureCause::DependencyMissing
-        }
+        ["Ready", "not", "is", _, "snapshot", ..] => FailureCause::SnapshotNotReady,
         // external-provisioner passes on the API server's error for a missing data source.
         [
             "found",
@@ -449,8 +442,6 @@ mod tests {
         for text in [
             "storageclass.storage.k8s.io \"disk\" not found",
             "snapshot monday not bound",
-            "claim data has no volume yet",
-            "StorageClass disk does not exist",
             "error getting snapshot monday from api server: \
                 volumesnapshots.snapshot.storage.k8s.io \"monday\" not found",
         ] {
@@ -463,7 +454,6 @@ mod tests {
     fn status_command_never_shows_a_restore_as_stuck_while_its_snapshot_is_not_ready() {
         for (text, stuck_after) in [
             ("by Name monday: snapshot monday is not Ready", StuckAfter::Never),
-            ("VolumeSnapshot monday is not ready", StuckAfter::Never),
             ("node a is not ready", StuckAfter::Immediately),
         ] {
             let wait =
@@ -478,7 +468,7 @@ mod tests {
         for (cause, text, stuck_after) in [
             (FailureCause::SnapshotNotReady, "any words", StuckAfter::Never),
             (FailureCause::DependencyMissing, "any words", StuckAfter::OneMinute),
-            (FailureCause::Other, "VolumeSnapshot monday is not ready", StuckAfter::Immediately),
+            (FailureCause::Other, "snapshot monday is not Ready", StuckAfter::Immediately),
             (FailureCause::Other, "INTERNAL: port not bound", StuckAfter::Immediately),
             (FailureCause::Other, "ABORTED: any words", StuckAfter::OneMinute),
         ] {

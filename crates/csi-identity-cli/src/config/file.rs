@@ -59,12 +59,7 @@ impl ConfigFile {
         }
 
         for ca_file in settings.ca_files() {
-            // Earlier releases resolved a relative path only against the working directory, so a
-            // file that exists only there is still used.
-            let next_to_config = path.parent().unwrap_or(path).join(&ca_file);
-            if next_to_config.exists() || !ca_file.exists() {
-                *ca_file = next_to_config;
-            }
+            *ca_file = path.parent().unwrap_or(path).join(&ca_file);
         }
         Ok(Self { settings, keys, is_response, bytes })
     }

@@ -176,8 +176,7 @@ fn the_args_of_a_sidecar_container_override_the_default_flags_that_the_switch_co
     assert_eq!(agent.controllers.resolve_mode().unwrap().settings.default_fstype, "xfs");
 }
 
-/// The description of one container that runs both the provisioner and the attacher. An earlier
-/// release (commit fb71e54) of `csi-identity switch` merged sidecars into containers like this.
+/// The description of one switched container that runs both the provisioner and the attacher.
 const MERGED_CONTAINER: &str = "old/tools:1 | name: csi-identity, command: [/csi-identity], \
     args: [agent, '--controllers=provisioner,attacher', --single-replica, --endpoint=/csi/csi.sock], \
     env: [{name: CSI_IDENTITY_REPLACES, value: 'csi-provisioner:v6.4.1 csi-attacher:v4.13.1'}]";
@@ -192,8 +191,6 @@ fn switch_command_updates_the_image_but_keeps_the_command_of_a_container_with_se
         (&json!(IMAGE), &["/csi-identity", "agent"][..])
     );
     assert!(!output.summary.contains("Needs action"), "{}", output.summary);
-    switch(&chart(&[MERGED_CONTAINER, ATTACHER]), "")
-        .assert_summary_contains("remove the container csi-identity");
 }
 
 #[test]

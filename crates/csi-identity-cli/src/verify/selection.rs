@@ -7,10 +7,6 @@
 use anyhow::bail;
 use csi_testkit::verify::{Listing, RULES, Rule, manifests, volumes};
 
-/// The IDs of rules that `csi-identity verify` no longer checks. The flags `--only` and `--skip`
-/// still accept these IDs, so that old scripts work.
-const RETIRED_RULES: [&str; 4] = ["CSI-ID-160", "CSI-ID-317", "CSI-ID-330", "CSI-ID-363"];
-
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None)]
 pub(super) struct RuleSelection {
@@ -72,10 +68,6 @@ impl RuleSelection {
     ) -> anyhow::Result<()> {
         for selector in &self.only {
             let id = selector.split(':').next().unwrap_or_default();
-            if RETIRED_RULES.contains(&id) {
-                tracing::warn!("--only: the rule {id} is retired, and is not tested");
-                continue;
-            }
             let has_id = |rule: &Rule| rule.id == id;
             let (has_required_flag, required_flag) = if basic_rules().any(has_id) {
                 (has_driver, "--endpoint or --command")
@@ -98,9 +90,6 @@ impl RuleSelection {
 /// Finds a rule of `csi-identity verify` by its ID, such as `CSI-ID-301`, or by its number, such as
 /// `301`.
 pub(crate) fn parse_rule(id: &str) -> Result<&'static Rule, &'static str> {
-    if RETIRED_RULES.iter().any(|retired| refers_to_rule(id, retired)) {
-        return Err("this rule is retired");
-    }
     let listing = Listing::new(|rule| refers_to_rule(id, rule.id));
     listing.rules().next().ok_or("no such rule; `verify --list` shows all")
 }
@@ -126,9 +115,6 @@ fn parse_selector(text: &str) -> Result<String, String> {
         Some((id, case)) => (id, Some(case)),
         None => (text, None),
     };
-    if let Some(retired) = RETIRED_RULES.iter().find(|retired| refers_to_rule(id, retired)) {
-        return Ok((*retired).to_owned());
-    }
     let id = parse_rule(id)?.id;
     let Some(case) = case else { return Ok(id.to_owned()) };
     // The cases of a rule about manifests are the user's objects, so any case is accepted.

@@ -1,7 +1,6 @@
 //! The agent's settings for registration and health checks, and their command-line flags.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use grpc_socket::Endpoint;
@@ -10,11 +9,6 @@ use crate::InvalidValue;
 
 /// How long the registration with the kubelet waits by default for the driver to become ready.
 pub(crate) const DEFAULT_READINESS_WAIT: Duration = Duration::from_secs(30);
-
-/// Whether the command line has `--register-when=ready`, which makes the registration wait for
-/// readiness without a timeout. The value is a global, because [`AgentOptions`] and
-/// [`RegisterWhen`] are exhaustive, and a new field or variant would break the code of drivers.
-static IS_READY_EXPLICIT: AtomicBool = AtomicBool::new(false);
 
 /// Settings for registration and health checks. Both are off by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +25,10 @@ pub struct AgentOptions {
     #[cfg_attr(feature = "clap", arg(long, value_name = "DIR", default_value = "/registration"))]
     pub plugin_registration_path: PathBuf,
     /// Choose when to register the driver [default: when it is ready, but after 30s at the latest]
-    #[cfg_attr(feature = "clap", arg(long, value_name = "WHEN", default_value = "default", hide_default_value = true, value_parser = register_when_parser()))]
+    #[cfg_attr(
+        feature = "clap",
+        arg(long, value_name = "WHEN", default_value = "default", hide_default_value = true)
+    )]
     pub register_when: RegisterWhen,
     /// Report a problem if no kubelet calls within this time
     #[cfg_attr(feature = "clap", arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout))]
@@ -66,15 +63,25 @@ pub struct AgentOptions {
 
 /// The condition that a driver must meet before the agent registers the driver with the kubelet.
 ///
-/// The kubelet cannot unmount the volumes of an unregistered driver. So [`Ready`](Self::Ready)
-/// waits for at most 30 s, unless the command line has `--register-when=ready`, or you call
-/// [`Plugin::wait_for_readiness`](crate::Plugin::wait_for_readiness).
+/// The kubelet cannot unmount the volumes of an unregistered driver, so the default waits for only
+/// a limited time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+#[non_exhaustive]
 pub enum RegisterWhen {
-    /// Wait until Probe reports that the driver is ready
+    /// Wait until Probe reports that the driver is ready, but for at most 30 s, or for the time
+    /// given to [`Plugin::wait_for_readiness`](crate::Plugin::wait_for_readiness). This is the value
+    /// without the flag `--register-when`.
     #[default]
+    #[cfg_attr(feature = "clap", value(name = "default", hide = true))]
     Ready,
+    /// Wait until Probe reports that the driver is ready, however long that takes. This is the
+    /// value of `--register-when=ready`.
+    #[cfg_attr(
+        feature = "clap",
+        value(name = "ready", help = "Wait until Probe reports that the driver is ready")
+    )]
+    ReadyWithoutTimeout,
     /// Register as soon as the driver responds, even if it is not ready
     Serving,
 }
@@ -112,7 +119,7 @@ impl AgentOptions {
     pub(crate) fn readiness_wait(&self, default: Duration) -> Duration {
         match self.register_when {
             RegisterWhen::Serving => Duration::ZERO,
-            RegisterWhen::Ready if IS_READY_EXPLICIT.load(Ordering::Relaxed) => Duration::MAX,
+            RegisterWhen::ReadyWithoutTimeout => Duration::MAX,
             RegisterWhen::Ready => default,
         }
     }
@@ -143,24 +150,6 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
         .map_err(|_| invalid("numbers with units, such as 500ms, 5s or 2m"))
 }
 
-/// Returns the clap parser for `--register-when`. The flag defaults to the word `default`, which
-/// `--help` does not show. So the parser can tell when the user has passed `ready`, and then sets
-/// [`IS_READY_EXPLICIT`].
-#[cfg(feature = "clap")]
-fn register_when_parser() -> impl clap::builder::TypedValueParser<Value = RegisterWhen> {
-    use clap::ValueEnum;
-    use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-
-    let values = RegisterWhen::value_variants().iter().filter_map(ValueEnum::to_possible_value);
-    let hidden_default = PossibleValue::new("default").hide(true);
-    PossibleValuesParser::new(values.chain([hidden_default])).map(|name| {
-        if name == "ready" {
-            IS_READY_EXPLICIT.store(true, Ordering::Relaxed);
-        }
-        RegisterWhen::from_str(&name, false).unwrap_or_default()
-    })
-}
-
 /// Parses the duration of a timeout flag, and rejects zero.
 #[cfg(feature = "clap")]
 fn parse_timeout(text: &str) -> Result<Duration, InvalidValue> {
@@ -179,11 +168,10 @@ mod tests {
     fn only_the_flag_register_when_ready_makes_the_registration_wait_without_a_timeout() {
         use clap::{Args, FromArgMatches};
 
-        // `ready` comes last, because parsing it changes the whole process.
         for (flags, expected) in [
-            (&[][..], DEFAULT_READINESS_WAIT),
+            (&["--register-when=ready"][..], Duration::MAX),
             (&["--register-when=serving"], Duration::ZERO),
-            (&["--register-when=ready"], Duration::MAX),
+            (&[], DEFAULT_READINESS_WAIT),
         ] {
             let command = AgentOptions::augment_args(clap::Command::new("").no_binary_name(true));
             let options = AgentOptions::from_arg_matches(&command.get_matches_from(flags)).unwrap();

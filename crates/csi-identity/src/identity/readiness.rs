@@ -9,8 +9,6 @@
 //! until a part is set to ready. Two settings make a waiting driver broken, and both apply only
 //! during the startup: the startup timeout, and `fail_while_starting`.
 
-#![allow(deprecated, reason = "other modules use the constructors of `Readiness`")]
-
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::mem::discriminant;
@@ -39,11 +37,9 @@ pub enum Readiness {
     /// name, this variant also covers a dependency that is down. Create this value with
     /// [`Readiness::waiting`].
     Starting(String),
-    /// The driver needs a restart. Create this value with [`Readiness::broken`]. Despite the name,
-    /// Probe returns an error instead of `ready: false`.
-    #[deprecated(note = "this restarts the container: use `Readiness::broken` if you mean that, \
-                         and `Readiness::waiting` for a dependency that is down")]
-    NotReady(String),
+    /// The driver needs a restart, so Probe returns an error. Create this value with
+    /// [`Readiness::broken`].
+    Broken(String),
 }
 
 impl Readiness {
@@ -57,14 +53,14 @@ impl Readiness {
     /// Returns the readiness of a driver that needs a restart. Probe returns an error and `/livez`
     /// fails, so Kubernetes restarts the container.
     pub fn broken(reason: impl Into<String>) -> Self {
-        Self::NotReady(reason.into())
+        Self::Broken(reason.into())
     }
 
     /// Returns why the driver is not ready, or `None` if it is ready.
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Ready => None,
-            Self::Starting(reason) | Self::NotReady(reason) => Some(reason),
+            Self::Starting(reason) | Self::Broken(reason) => Some(reason),
         }
     }
 
@@ -75,20 +71,20 @@ impl Readiness {
     /// [`Plugin::fail_while_starting`](crate::Plugin::fail_while_starting), a driver that only
     /// waits during its startup has this state too, and `/livez` still passes.
     pub fn is_broken(&self) -> bool {
-        matches!(self, Self::NotReady(_))
+        matches!(self, Self::Broken(_))
     }
 
     /// Returns the worse of two readiness values, where broken is worse than waiting, and waiting
     /// is worse than ready. If neither value is ready, the result has both reasons.
     pub(crate) fn combine(self, other: Self) -> Self {
-        use Readiness::{NotReady, Ready, Starting};
+        use Readiness::{Broken, Ready, Starting};
         match (self, other) {
             (Ready, worse) | (worse, Ready) => worse,
             (Starting(first), Starting(second)) => {
                 Starting(one_line(&format!("{first}; {second}")))
             }
-            (Starting(first) | NotReady(first), Starting(second) | NotReady(second)) => {
-                NotReady(one_line(&format!("{first}; {second}")))
+            (Starting(first) | Broken(first), Starting(second) | Broken(second)) => {
+                Broken(one_line(&format!("{first}; {second}")))
             }
         }
     }
@@ -233,7 +229,7 @@ impl ReadinessHandle {
             (PartState::ShuttingDown, _) => "stopping",
             (_, Readiness::Ready) => "ready",
             (_, Readiness::Starting(_)) => "waiting",
-            (_, Readiness::NotReady(_)) => "broken",
+            (_, Readiness::Broken(_)) => "broken",
         };
         let previous_state = self.replace_part(part, Some(part_state));
         let previous = previous_state.as_ref().map(PartState::to_readiness);
@@ -336,7 +332,7 @@ impl ReadinessHandle {
             match part_state.to_readiness() {
                 Readiness::Ready => {}
                 Readiness::Starting(reason) => waiting_reasons.push(format!("{part}: {reason}")),
-                Readiness::NotReady(reason) => broken_reasons.push(format!("{part}: {reason}")),
+                Readiness::Broken(reason) => broken_reasons.push(format!("{part}: {reason}")),
             }
         }
         if !broken_reasons.is_empty() {
@@ -433,7 +429,7 @@ mod tests {
     }
 
     fn broken(reason: &str) -> Readiness {
-        Readiness::NotReady(reason.into())
+        Readiness::Broken(reason.into())
     }
 
     #[test]

@@ -96,7 +96,6 @@ fn command_line(options: &Options) -> String {
         namespace,
         versions,
         keep,
-        no_in_tree_volumes,
         kube_version,
         metrics_port,
         format: _,
@@ -113,9 +112,6 @@ fn command_line(options: &Options) -> String {
         flags.push(format!("--sidecar-version={}=v{major}.{minor}.{patch}", job.binary()));
     }
     flags.extend(keep.iter().map(|name| format!("--keep={name}")));
-    if *no_in_tree_volumes {
-        flags.push("--no-in-tree-volumes".to_owned());
-    }
     flags.extend(kube_version.map(|(major, minor, _)| format!("--kube-version={major}.{minor}")));
     flags.extend(metrics_port.map(|port| format!("--metrics-port={port}")));
     let flags: Vec<_> = flags.iter().map(|flag| quote_for_shell(flag)).collect();

@@ -1,7 +1,6 @@
 //! Replaces the sidecars of one workload, and notes what the user has to know about the workload.
 //!
 //! A container is *switched* if it already has the csi-identity image from `csi-identity switch`.
-//! An *agent* is a container that runs `csi-identity agent`, which can replace several sidecars.
 //! The *notes* are the messages in the summary that the command prints.
 
 use std::collections::BTreeSet;
@@ -132,13 +131,10 @@ impl<'a> PodSwitcher<'a> {
 
     /// Finds the containers that an earlier run of `csi-identity switch` has already replaced, and
     /// returns a copy of each with the image that the user has passed to this run.
-    ///
-    /// One of those containers can do the work of several sidecars, because earlier releases of the
-    /// command merged sidecars.
     fn update_switched_containers(self, notes: &mut WorkloadNotes) -> Result<Vec<Value>, String> {
         let image = &self.options.image;
         let mut updated_containers = Vec::new();
-        for (container, sidecar) in self.workload.sidecars() {
+        for (container, _) in self.workload.sidecars() {
             let name = container.name;
             if !container.is_switched || self.is_kept(container) {
                 continue;
@@ -152,36 +148,8 @@ impl<'a> PodSwitcher<'a> {
             spec["image"] = image.as_str().into();
             updated_containers.push(spec);
             notes.changes.push(format!("{name} is already switched, and uses {image}"));
-            if let Some(duplicate) = self.find_duplicate_sidecar(container, sidecar) {
-                notes.actions.push(format!(
-                    "{name} does the same work as {duplicate}; remove the container {name} from the workload"
-                ));
-            }
         }
         Ok(updated_containers)
-    }
-
-    /// Returns the name of another container in the pod that duplicates the work of
-    /// `agent_container`: both run the same controller, such as the provisioner, for the same CSI
-    /// socket.
-    ///
-    /// Only a container that runs `csi-identity agent` is checked. Earlier releases replaced
-    /// several sidecars with one such container, and an old sidecar can have remained in the pod.
-    fn find_duplicate_sidecar(
-        self,
-        agent_container: &Container<'_>,
-        agent: &Sidecar,
-    ) -> Option<&'a str> {
-        if agent.origin != Implementation::Agent {
-            return None;
-        }
-        let (duplicate, _) = self.workload.sidecars().find(|(container, sidecar)| {
-            container.name != agent_container.name
-                && sidecar.jobs.iter().any(|job| job.is_controller() && agent.has_job(*job))
-                && container.socket_address(sidecar) == agent_container.socket_address(agent)
-                && container.spec["volumeMounts"] == agent_container.spec["volumeMounts"]
-        })?;
-        Some(duplicate.name)
     }
 
     /// Whether the user has passed this container's name to the flag `--keep`, so that the

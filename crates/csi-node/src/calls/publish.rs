@@ -150,7 +150,7 @@ fn mount_for_pod(
         if existing == wanted || volume.is_block {
             return target.caller.check_sees_mount(&mount_point, existing, timeout);
         }
-        // The flags differ, because earlier versions set the flags only in the driver's container.
+        // The flags differ, for example if they were set only in the driver's container.
         // The pod has to keep running, so it gets a new mount and not an error.
     } else if volume.mode == Mode::SingleNodeSingleWriter && !target.path.is_symlink() {
         // A symlink belongs to a pod that already runs. The check would find the kubelet's own

@@ -1,11 +1,6 @@
 //! Escapes text from drivers and manifests, so that no report format reads it as markup.
 
-/// Escapes control characters with [`csi_identity::printable`].
-// This is a function and not a re-export, so that the API comparison of releases can see that this
-// path still exists.
-pub fn printable(text: &str) -> String {
-    csi_identity::printable(text)
-}
+use csi_identity::printable;
 
 /// Escapes text for an XML element or attribute.
 pub(super) fn xml(text: &str) -> String {

@@ -29,8 +29,6 @@ use std::{fmt, io};
 use csi_manifests::input::ManifestFiles;
 use csi_manifests::installation::{ArgumentValidator, Installation};
 use csi_manifests::objects::invalid_data;
-#[doc(hidden)]
-pub use csi_manifests::switch;
 
 use self::findings::RuleFindings;
 use super::{Notes, Profile, Report, Rule};

@@ -58,13 +58,10 @@ fn suppressing_the_finding_about_a_wrong_registration_path_keeps_the_finding_abo
         Replace("mountPath: /var/lib/kubelet", "mountPath: /kubelet"),
     ]);
     manifests.read(&text).unwrap();
-    // Earlier releases used the second name for this case.
-    for case in ["DaemonSet/node/registrar/registration", "DaemonSet/node"] {
-        let mut options = Options::default();
-        options.skip.push(format!("CSI-ID-313:{case}"));
-        let report = check(&manifests, None, &options).unwrap();
-        assert_eq!(finding_cases(&report), "313 DaemonSet/node/driver/mount");
-    }
+    let mut options = Options::default();
+    options.skip.push("CSI-ID-313:DaemonSet/node/registrar/registration".to_owned());
+    let report = check(&manifests, None, &options).unwrap();
+    assert_eq!(finding_cases(&report), "313 DaemonSet/node/driver/mount");
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Defines a driver for the simulated cloud that uses only the API of the first release of this
-//! crate.
+//! Defines a driver for the simulated cloud that uses only the basic API of this crate.
 
 use std::time::UNIX_EPOCH;
 

@@ -12,7 +12,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-use csi_node::{Disk, Record, Source, Storage, Volume, run};
+use csi_node::{Disk, NodeVolume, Record, Source, Storage, run};
 use tonic::Status;
 
 #[derive(Clone)]
@@ -29,7 +29,7 @@ impl Storage for Disks {
         Ok(Some(Disk::at(self.links(&self.node).join(id)).serial(id).into()))
     }
 
-    async fn record(&self, volume: &Volume) -> Result<Record, Status> {
+    async fn record(&self, volume: &NodeVolume) -> Result<Record, Status> {
         let states = match fs::read_to_string(self.dir.join("records").join(&volume.id)) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             states => states?,
@@ -41,7 +41,7 @@ impl Storage for Disks {
         })
     }
 
-    async fn set_record(&self, volume: &Volume, record: Record) -> Result<(), Status> {
+    async fn set_record(&self, volume: &NodeVolume, record: Record) -> Result<(), Status> {
         self.write_record(&volume.id, record)
     }
 }

@@ -30,7 +30,8 @@ const SIGNAL_DELAY: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 ///
-/// Fails like [`log_in`](super::log_in).
+/// Fails like [`connect`](super::connect), and if the credentials cannot be read or the login
+/// plugin fails.
 pub async fn read_with_login<T>(
     config: Config,
     login_timeout: Duration,

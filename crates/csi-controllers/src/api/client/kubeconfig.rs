@@ -27,8 +27,8 @@ use super::tls::parse_certificates;
 ///
 /// This function reads `file`, or else the existing files in `$KUBECONFIG`, or else
 /// `~/.kube/config`. If none of these selects a cluster, the pod's service account is used. Pass
-/// the result to [`log_in`](crate::log_in) or [`connect`](crate::connect), which also obey the
-/// proxy variables of the environment.
+/// the result to [`read_with_login`](crate::read_with_login) or [`connect`](crate::connect), which
+/// also obey the proxy variables of the environment.
 ///
 /// # Errors
 ///

@@ -1,8 +1,8 @@
 //! Warns about flags that have no effect, and about dangerous combinations of flags.
 
 use super::DeploymentMode;
-use crate::config::tuning_flags::FlagGroup::{self, Attacher, Capacity, Election, Placement};
-use crate::{Controller, Options, Settings};
+use crate::config::flags::FlagGroup::{self, Attacher, Capacity, Election, Placement};
+use crate::{Options, Settings};
 
 /// Returns a warning for each flag that was set but has no effect with the other flags. Also warns
 /// if this process manages the volumes of the whole cluster without leader election.
@@ -11,19 +11,10 @@ pub(super) fn collect_flag_warnings(
     options: &Options,
     settings: &Settings,
 ) -> Vec<String> {
-    let runs = |controller| options.controllers.contains(&controller);
     let mut warnings = Vec::new();
     for (flag, group) in settings.changed_flags() {
         if let Some(reason) = no_effect_reason(&flag, group, deployment, options, settings) {
             warnings.push(format!("--{flag} has no effect {reason}"));
-        }
-    }
-    for (flag, is_set, other_controller) in [
-        ("extra-create-metadata", settings.extra_create_metadata, Controller::Snapshotter),
-        ("default-fstype", !settings.default_fstype.is_empty(), Controller::Attacher),
-    ] {
-        if is_set && !runs(Controller::Provisioner) && !runs(other_controller) {
-            warnings.push(format!("--{flag} has no effect without the provisioner"));
         }
     }
     let elects_leader = options.cluster.as_ref().is_some_and(|cluster| cluster.leader_election);
@@ -64,10 +55,9 @@ fn no_effect_reason(
     if options.controllers.is_empty() {
         return Some("without --controllers".to_owned());
     }
-    if let Some(controller) = group.controller()
-        && !options.controllers.contains(&controller)
-    {
-        return Some(format!("without the {}", controller.name()));
+    let configured = group.controllers();
+    if !configured.iter().any(|controller| options.controllers.contains(controller)) {
+        return Some(format!("without the {}", configured[0].name()));
     }
     let is_capacity_disabled =
         options.cluster.as_ref().is_some_and(|cluster| !cluster.enable_capacity);

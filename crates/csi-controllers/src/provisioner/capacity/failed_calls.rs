@@ -22,7 +22,8 @@ impl FailedCalls {
     /// Schedules a retry for a pair, with twice the backoff of its previous failure.
     pub(super) fn add(&mut self, key: &CapacityKey, config: &ResolvedConfig) {
         let doubled = self.0.get(key).map(|retry| retry.backoff.saturating_mul(2));
-        let backoff = doubled.unwrap_or(config.retry_interval_start).min(config.max_backoff);
+        let backoff =
+            doubled.unwrap_or(config.settings.retry_interval_start).min(config.max_backoff);
         self.0.insert(key.clone(), PlannedRetry { due: Instant::now() + backoff, backoff });
     }
 

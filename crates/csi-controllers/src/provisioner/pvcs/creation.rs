@@ -124,7 +124,7 @@ impl PvcReconciler {
         };
         // Rescheduling cannot help a driver that copies only on the source's node. A driver that
         // was written for external-provisioner's `--node-deployment` may copy on any node.
-        let mut may_reschedule = config.node_deployment;
+        let mut may_reschedule = config.settings.node_deployment;
         let reason = match source_node {
             Ok(None) if !is_out_of_space => return Err(error),
             Ok(None) => {

@@ -152,7 +152,7 @@ fn start_snapshot_sweep(protection: &Arc<SourceProtection>, watches: &mut Shared
     let ControllerContext { driver, config, .. } = &protection.context;
     let default_interval =
         if driver.local_node().is_some() { SWEEP_INTERVAL_ON_NODE } else { SWEEP_INTERVAL };
-    let interval = config.snapshot_orphan_sweep_interval.unwrap_or(default_interval);
+    let interval = config.settings.snapshot_orphan_sweep_interval.unwrap_or(default_interval);
     if !driver.has_capability(CreateDeleteSnapshot) || interval.is_zero() {
         return;
     }

@@ -383,10 +383,10 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_proof_is_void_after_an_older_release_or_an_upstream_sidecar_has_taken_the_lease() {
+    fn a_restart_proof_is_void_after_a_holder_that_writes_no_proof_has_taken_the_lease() {
         let now = Instant::now();
         let takeovers: [fn(&mut Lease); 2] = [
-            |lease| new_replica("older").write_renewal(lease, false),
+            |lease| new_replica("other").write_renewal(lease, false),
             |lease| {
                 lease.spec.as_mut().unwrap().renew_time = Some(MicroTime(Timestamp::UNIX_EPOCH));
             },

@@ -90,9 +90,6 @@ fn switch_command_replaces_the_sidecars_of_drivers_that_may_have_in_tree_volumes
         chart(&[PROVISIONER, "driver:v3.3.1 | name: vsphere-csi-controller"]),
     ] {
         assert_switched(&input, "");
-        let with_flag = switch(&input, "--no-in-tree-volumes");
-        assert_eq!(with_flag.text, switch(&input, "").text);
-        with_flag.assert_summary_contains("--no-in-tree-volumes has no effect");
     }
 }
 

@@ -70,7 +70,7 @@ fn patches_test_the_containers_the_account_and_its_roles() {
 fn the_command_in_a_patch_generates_the_same_patches() {
     let input = chart(&["csi-attacher:latest", PROVISIONER, REGISTRAR]);
     let flags = "--format kustomize -n storage --nodes --keep c1 --sidecar-version attacher=4.0 \
-        --no-in-tree-volumes --kube-version v1.34.2 --metrics-port 9850";
+        --kube-version v1.34.2 --metrics-port 9850";
     let output = try_switch(&input, flags).unwrap();
     let patch = output.objects[0]["patches"][0]["patch"].as_str().unwrap();
     let command = patch.lines().find_map(|line| line.strip_prefix("# csi-identity switch"));

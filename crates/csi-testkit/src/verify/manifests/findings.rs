@@ -29,9 +29,6 @@ pub(super) struct FindingCase {
     location: Option<Location>,
     /// Whether the report shows only the key at the location, because the value may be a password.
     hides_value: bool,
-    /// The name by which `--skip` suppressed this finding in earlier releases. That name still
-    /// works.
-    former_name: Option<String>,
     /// The advice on how to fix this particular finding, or `None` to show the rule's default
     /// advice.
     advice: Option<String>,
@@ -116,12 +113,6 @@ impl FindingCase {
     pub(super) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: Some(advice.into()), ..self }
     }
-
-    /// Sets the name by which `--skip` suppressed this finding in earlier releases, so that the old
-    /// name still works.
-    pub(super) fn with_former_name(self, name: &str) -> Self {
-        Self { former_name: Some(name.to_owned()), ..self }
-    }
 }
 
 impl fmt::Display for FindingCase {
@@ -170,10 +161,8 @@ impl RuleFindings {
         let mut findings = Vec::new();
         for (case, message) in self.failed {
             let name = case.to_string();
-            let matches_case =
-                |entry: &&str| *entry == name || case.former_name.as_deref() == Some(entry);
-            unused.retain(|entry| !matches_case(entry));
-            if accepted.iter().any(matches_case) {
+            unused.retain(|entry| *entry != name);
+            if accepted.contains(&name.as_str()) {
                 self.gaps.insert(format!("the finding {name} is accepted"));
             } else if reported.insert((
                 name.clone(),

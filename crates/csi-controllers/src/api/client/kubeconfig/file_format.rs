@@ -2,7 +2,8 @@
 //!
 //! Each field can be missing or null, and the last value of a repeated key counts. kube's types
 //! allow neither, so one outdated entry would break all contexts. Only the selected cluster and
-//! user are converted to kube's types. As with kubectl, a value of the wrong type is always an error.
+//! user are converted to kube's types. A value of the wrong type is usually an error, as with
+//! kubectl. But a quoted boolean, such as `"true"`, is accepted.
 
 use std::collections::BTreeMap;
 

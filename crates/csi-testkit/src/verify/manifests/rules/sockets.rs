@@ -101,7 +101,6 @@ pub(super) static RULES: &[ManifestCheck] = checks![
                 if let Ok(RegistrationPaths { given, real }) = paths {
                     let case =
                         FindingCase::for_container(workload, container).with_suffix("registration");
-                    let case = case.with_former_name(&workload.kind_and_name);
                     findings.fail_if(
                         given != real
                             && relative_to_kubelet_dir(&given) == relative_to_kubelet_dir(&real),

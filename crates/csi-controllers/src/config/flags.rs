@@ -1,19 +1,128 @@
-//! Declares [`Settings`]: the limits, intervals and feature gates of the controllers.
+//! Declares each flag of the controllers once, with its help and its default.
 //!
-//! Each entry of the table below is the only declaration of its flag. The declaration serves
-//! drivers in Rust, `csi-identity agent`, and the replacements of the upstream sidecars.
+//! | type | its flags say |
+//! |---|---|
+//! | [`Options`] | which controllers run, and in which pod |
+//! | [`ClusterOptions`] | how one process manages the volumes of the whole cluster |
+//! | [`Settings`] | everything else: limits, intervals, names and feature gates |
+//!
+//! The declarations serve drivers in Rust, `csi-identity agent`, and the replacements of the
+//! upstream sidecars. To find a flag's effect, search for its field: the controllers read it as
+//! `config.settings.FIELD` or `config.cluster.FIELD`.
 
 use std::num::{NonZeroU32, NonZeroUsize};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Command, FromArgMatches};
 use csi_identity::parse_duration;
 use serde::Serialize;
 
+use crate::Controller;
 use crate::node_status::IdentityOptions;
 
-pub(crate) const DEFAULT_VOLUME_NAME_PREFIX: &str = "pvc";
-pub(crate) const DEFAULT_SNAPSHOT_NAME_PREFIX: &str = "snapshot";
+/// The options that select the controllers and the API server. This is the `controllers` field of
+/// [`Args`](crate::Args).
+#[derive(Clone, Debug, Default, Args)]
+#[command(about = None, long_about = None)]
+#[group(id = "controller-options")]
+pub struct Options {
+    /// Run these controllers in this process [default: none]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub controllers: Vec<Controller>,
+    /// Record unfinished CreateVolume calls in this directory, so that a restart leaks no volume
+    #[arg(long, value_name = "DIR")]
+    pub state_dir: Option<PathBuf>,
+    /// Set the name of the Node object [default: the node ID]
+    #[arg(long, value_name = "NAME", env = "NODE_NAME")]
+    pub node_name: Option<String>,
+    /// Set the name of the driver's pod, which owns the CSIStorageCapacity objects
+    #[arg(long, value_name = "NAME", env = "POD_NAME")]
+    pub pod_name: Option<String>,
+    /// Set the UID of the driver's pod
+    #[arg(long, value_name = "UID", env = "POD_UID")]
+    pub pod_uid: Option<String>,
+    /// The address and credentials of the API server. By default, the controllers use the pod's
+    /// service account.
+    #[arg(skip)]
+    pub api_server: Option<kube::Config>,
+    /// The options for managing the volumes of the whole cluster. If this is `None`, the
+    /// controllers manage only the volumes of their own node.
+    #[arg(skip)]
+    pub cluster: Option<ClusterOptions>,
+}
+
+/// Generates [`ClusterOptions`], [`ClusterFlags`] and the [`FlagGroup`] of each flag from the table
+/// of flags.
+macro_rules! cluster_options {
+    ($($group:ident { $(#[doc = $help:literal] #[$arg:meta] $field:ident: $type:ty,)* })*) => {
+        /// Options for controllers that manage all volumes of a driver, and not only the volumes of
+        /// one node. The fields are named after their flags in [`Args<Shared>`](crate::Args).
+        #[derive(Clone, Debug)]
+        pub struct ClusterOptions {
+            $($(#[doc = $help] pub $field: $type,)*)*
+        }
+
+        /// The command-line flags of [`ClusterOptions`]. clap accepts any combination of them, so
+        /// the caller has to decide whether its process manages the whole cluster.
+        #[derive(Clone, Debug, Args)]
+        #[command(about = None, long_about = None)]
+        #[group(skip)]
+        pub struct ClusterFlags {
+            $($(#[doc = $help] #[$arg] $field: $type,)*)*
+        }
+
+        /// The name of each field of [`ClusterOptions`], with its flag's group.
+        const CLUSTER_FLAG_GROUPS: &[(&str, FlagGroup)] = &[$($((stringify!($field), FlagGroup::$group),)*)*];
+
+        impl ClusterFlags {
+            /// Returns the name of the first flag that differs from its default value.
+            pub fn first_changed_flag(&self) -> Option<String> {
+                let default = ClusterOptions::default();
+                let differences = [$($(self.$field != default.$field,)*)*];
+                changed_flags(CLUSTER_FLAG_GROUPS, &differences).next().map(|(flag, _)| flag)
+            }
+        }
+
+        impl From<ClusterFlags> for ClusterOptions {
+            fn from(flags: ClusterFlags) -> Self {
+                Self { $($($field: flags.$field,)*)* }
+            }
+        }
+    };
+}
+
+cluster_options! {
+    Election {
+        /// Elect one replica, which runs the controllers for the whole cluster
+        #[arg(long, help_heading = FlagGroup::Election.help_heading())]
+        leader_election: bool,
+        /// Keep the Leases in this namespace [default: the pod's namespace]
+        #[arg(long, value_name = "NAME", help_heading = FlagGroup::Election.help_heading())]
+        leader_election_namespace: Option<String>,
+    }
+    Provisioner {
+        /// Create a volume only in the topology of the selected node
+        #[arg(long)]
+        strict_topology: bool,
+        /// Publish the free capacity of each topology segment
+        #[arg(long)]
+        enable_capacity: bool,
+        /// Mark a PV as read-only if the only access mode of its PVC is ReadOnlyMany
+        #[arg(long)]
+        controller_publish_readonly: bool,
+    }
+    Resizer {
+        /// Pass the names of the PVC and the PV to ControllerModifyVolume
+        #[arg(long)]
+        extra_modify_metadata: bool,
+    }
+    Attacher {
+        /// Compare the VolumeAttachments with the driver's list of volumes this often
+        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
+        reconcile_sync: Duration,
+    }
+}
 
 /// Generates [`Settings`], [`VolumeScopeFlags`] and the [`FlagGroup`] of each flag from the table
 /// of flags.
@@ -54,15 +163,6 @@ macro_rules! settings {
             /// snapshotter 1 min, and the other controllers 10 s.
             #[arg(skip)]
             pub timeout: Option<Duration>,
-            /// Whether the driver gets the Kubernetes names of PVCs, PVs and snapshots as extra
-            /// parameters when it creates a volume or snapshot. [`Args`](crate::Args) sets this
-            /// field from `--extra-create-metadata`.
-            #[arg(skip)]
-            pub extra_create_metadata: bool,
-            /// The filesystem type of a volume whose StorageClass sets no type.
-            /// [`Args`](crate::Args) sets this field from `--default-fstype`.
-            #[arg(skip)]
-            pub default_fstype: String,
             /// Whether the driver's code has chosen between local and shared volumes, so that no
             /// flag can change that choice.
             #[arg(skip)]
@@ -70,7 +170,7 @@ macro_rules! settings {
         }
 
         // The flags of `Settings` for a driver with local or with shared volumes. Flags that do not
-        // apply are hidden and not removed, so that existing manifests keep working. This is not a
+        // apply are hidden, and cause a warning or an error that gives the reason. This is not a
         // doc comment, because clap would use a doc comment as the description of the binary.
         #[derive(Args)]
         #[group(skip)]
@@ -91,14 +191,23 @@ macro_rules! settings {
             pub(crate) fn changed_flags(&self) -> Vec<(String, FlagGroup)> {
                 let default = Self::default();
                 let differences = [$($(self.$field != default.$field,)*)*];
-                let changed = FLAG_GROUPS.iter().zip(differences).filter(|(_, differs)| *differs);
-                changed.map(|((field, group), _)| (field.replace('_', "-"), *group)).collect()
+                changed_flags(FLAG_GROUPS, &differences).collect()
             }
         }
     };
 }
 
 settings! {
+    ProvisionerAndAttacher {
+        /// Use this filesystem if the StorageClass sets none
+        #[arg(long, value_name = "TYPE", default_value = "", hide_default_value = true)]
+        default_fstype: String,
+    }
+    ProvisionerAndSnapshotter {
+        /// Pass the names of PVCs, PVs and snapshots to the driver
+        #[arg(long)]
+        extra_create_metadata: bool,
+    }
     General {
         /// Limit how many objects each controller works on at once [default: 100 for the provisioner, otherwise 10]
         #[arg(long, visible_alias = "workers", value_name = "COUNT")]
@@ -264,10 +373,49 @@ settings! {
     }
 }
 
+/// The default of `--resync-period`. external-attacher and external-resizer use the same period.
+pub(super) const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// The default of `--resync-period` if each node manages its own volumes. The period is long,
+/// because every node reads the objects.
+pub(super) const DEFAULT_RESYNC_PERIOD_ON_NODE: Duration = Duration::from_secs(60 * 60);
+pub(super) const DEFAULT_IMMEDIATE_TOPOLOGY: bool = true;
+pub(super) const DEFAULT_VOLUME_NAME_PREFIX: &str = "pvc";
+pub(super) const DEFAULT_SNAPSHOT_NAME_PREFIX: &str = "snapshot";
+
+impl Controller {
+    /// Whether a binary that runs only this controller accepts the given flag. The result is also
+    /// `true` for a flag that belongs to no particular controller.
+    #[doc(hidden)]
+    pub fn has_flag(self, flag: &clap::Arg) -> bool {
+        let mut groups = FLAG_GROUPS.iter().chain(CLUSTER_FLAG_GROUPS);
+        let entry = groups.find(|(field, _)| flag.get_id() == field);
+        entry.is_none_or(|(_, group)| group.controllers().contains(&self))
+    }
+
+    /// Returns the default timeout of this controller's driver calls, as in the upstream sidecar.
+    pub(super) fn default_timeout(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Provisioner | Self::Resizer => 10,
+            Self::Attacher => 15,
+            Self::Snapshotter => 60,
+        })
+    }
+
+    /// Returns the default of `--worker-threads` for this controller.
+    pub(super) fn default_worker_count(self) -> usize {
+        if self == Self::Provisioner { 100 } else { 10 }
+    }
+}
+
+impl Default for ClusterOptions {
+    fn default() -> Self {
+        parse_defaults::<ClusterFlags>().into()
+    }
+}
+
 impl Default for Settings {
     fn default() -> Self {
-        let matches = Self::augment_args(Command::new("")).get_matches_from([""]);
-        Self::from_arg_matches(&matches).expect("no flag is required")
+        parse_defaults()
     }
 }
 
@@ -279,6 +427,8 @@ pub(crate) enum FlagGroup {
     NodeDeployment,
     Election,
     Provisioner,
+    ProvisionerAndAttacher,
+    ProvisionerAndSnapshotter,
     /// The group of flags that configure how the provisioner uses the topology of the cluster, if
     /// one process manages the volumes of all nodes.
     ClusterTopology,
@@ -292,10 +442,22 @@ pub(crate) enum FlagGroup {
 }
 
 impl FlagGroup {
-    /// Returns the group of the flag for this field of [`Settings`], or `None` if there is no such
-    /// flag.
-    pub(crate) fn from_field_name(field: &str) -> Option<Self> {
-        FLAG_GROUPS.iter().find(|(name, _)| *name == field).map(|(_, group)| *group)
+    /// Returns the controllers that the flags of this group configure.
+    pub(crate) fn controllers(self) -> &'static [Controller] {
+        use Controller::{Attacher, Provisioner, Resizer, Snapshotter};
+        match self {
+            Self::General | Self::NodeDeployment | Self::Election => {
+                &[Provisioner, Attacher, Resizer, Snapshotter]
+            }
+            Self::Provisioner | Self::ClusterTopology | Self::Placement | Self::Capacity => {
+                &[Provisioner]
+            }
+            Self::ProvisionerAndAttacher => &[Provisioner, Attacher],
+            Self::ProvisionerAndSnapshotter => &[Provisioner, Snapshotter],
+            Self::Attacher => &[Attacher],
+            Self::Resizer => &[Resizer],
+            Self::Snapshotter => &[Snapshotter],
+        }
     }
 
     /// Whether the flags of this group apply to local volumes (if `is_local` is true) or to shared
@@ -311,7 +473,10 @@ impl FlagGroup {
     /// Returns the heading under which `--help` lists the flags of this group.
     pub(crate) fn help_heading(self) -> &'static str {
         match self {
-            Self::General | Self::NodeDeployment => "Controllers",
+            Self::General
+            | Self::NodeDeployment
+            | Self::ProvisionerAndAttacher
+            | Self::ProvisionerAndSnapshotter => "Controllers",
             Self::Election => "Leader election",
             Self::Provisioner | Self::ClusterTopology => "Provisioner",
             Self::Placement => "Provisioner on a node",
@@ -321,6 +486,21 @@ impl FlagGroup {
             Self::Snapshotter => "Snapshotter",
         }
     }
+}
+
+/// Returns the values that an empty command line gives.
+fn parse_defaults<T: Args>() -> T {
+    let matches = T::augment_args(Command::new("")).get_matches_from([""]);
+    <T as FromArgMatches>::from_arg_matches(&matches).expect("no flag is required")
+}
+
+/// Returns the flag name and the group of each of `fields` whose entry in `differences` is true.
+fn changed_flags(
+    fields: &[(&str, FlagGroup)],
+    differences: &[bool],
+) -> impl Iterator<Item = (String, FlagGroup)> {
+    let changed = fields.iter().zip(differences).filter(|(_, differs)| **differs);
+    changed.map(|((field, group), _)| (field.replace('_', "-"), *group))
 }
 
 /// Parses a duration such as `5m`, and limits it to ten years.
@@ -343,4 +523,36 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once(':').ok_or("expected KEY:VALUE")?;
     csi_identity::check_label_syntax(key, value).map_err(|error| error.to_string())?;
     Ok((key.to_owned(), value.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+
+    #[derive(Parser)]
+    #[command(no_binary_name = true, mut_args = |flag| flag.env(None))]
+    struct TestArgs {
+        #[command(flatten)]
+        _plugin: csi_identity::Options,
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        _settings: Settings,
+    }
+
+    #[test]
+    fn a_binary_can_flatten_the_options_and_the_settings_next_to_the_flags_of_a_plugin() {
+        TestArgs::command().debug_assert();
+        let flags = "--controllers=resizer,attacher --controllers=provisioner --state-dir=/state \
+                     --node-name=node --pod-name=pod --pod-uid=uid";
+        let options = TestArgs::try_parse_from(flags.split_whitespace()).unwrap().options;
+        let expected = [Controller::Resizer, Controller::Attacher, Controller::Provisioner];
+        assert_eq!(options.controllers, expected);
+        assert_eq!(options.state_dir, Some("/state".into()));
+        let names = [options.node_name, options.pod_name, options.pod_uid];
+        assert_eq!(names.map(Option::unwrap), ["node", "pod", "uid"]);
+        assert!(options.cluster.is_none());
+    }
 }
