@@ -35,9 +35,9 @@ scripts:
 upstream *OPTIONS:
     interop/upstream/run {{OPTIONS}}
 
-# What was public in the newest release has to stay; `just api --all` compares with each release
-api *OPTIONS:
-    scripts/api {{OPTIONS}}
+# The documented API of the newest release has to stay, except for scripts/api-breaks.txt
+api:
+    scripts/api
 
 # The tests of the README's command, in the build that `more-tests`, `kernels` and `interop` use too
 test *OPTIONS:
