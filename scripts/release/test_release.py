@@ -25,7 +25,7 @@ ROOT = HERE.parents[1]
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 # Not in the order of their names
 CRATES = {"top-crate": "mid-crate", "mid-crate": "zero-crate", "zero-crate": None}
-IMAGES = re.findall(r"^FROM .* AS (csi-(?!controllers).*|livenessprobe)$", DOCKERFILE, re.MULTILINE)
+IMAGES = re.findall(r"^FROM .* AS (csi-.*|livenessprobe)$", DOCKERFILE, re.MULTILINE)
 PAGES_WITH_THE_VERSION = (
     "docs/guides/install.md",
     "docs/guides/switch.md",
@@ -340,7 +340,6 @@ class Release(unittest.TestCase):
                 {{- if semverCompare ">=1.2.3" .tag }}{{ fail "images before 1.2.3 lack this" }}{{ end }}
                 image: csi-identity:NOW # new in 1.2.3""",
             "deploy/example.yaml": "# Since 1.2.3\nimage: csi-identity:NOW\ntag: NOW\nappVersion: NOW\n",
-            "docs/guides/upgrade.md": "`csi-identity:1.2.3`",
             "CHANGELOG.md": "`csi-identity:1.2.3`",
         }
         for name, text in files.items():

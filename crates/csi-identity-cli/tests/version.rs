@@ -34,8 +34,6 @@ fn image_tags_in_manifests_and_docs_equal_the_workspace_version() {
     for directory in ["crates", "deploy", "docs"] {
         find_docs_and_manifests(&repository_root().join(directory), &mut files);
     }
-    // This page describes past releases.
-    files.retain(|file| !file.ends_with("docs/guides/upgrade.md"));
     let mut outdated_tags = Vec::new();
     for file in files {
         // Some charts take an image as `{repository: NAME, tag: VERSION}`.
