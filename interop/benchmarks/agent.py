@@ -25,7 +25,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks import checks
+from benchmarks import checks, manifests
 from harness import node_sidecars
 from harness.node_sidecars import LIVENESSPROBE, REGISTRAR
 from harness.processes import Failure, Process, accepts, agent, cargo, running, serve, wait_for, write_section
@@ -123,13 +123,16 @@ class Node(ExitStack):
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--write", action="store_true", help="write the section of docs/reference/benchmarks.md")
-    parser.add_argument("--checks", action="store_true", help="measure checks and a crowded health port instead")
+    subject = parser.add_mutually_exclusive_group()
+    subject.add_argument("--checks", action="store_true", help="measure checks and a crowded health port instead")
+    subject.add_argument("--manifests", action="store_true", help="measure large manifests instead; needs GNU time")
     parser.add_argument("--ours", type=Path, metavar="BINARY", help="csi-identity to measure, instead of building it")
     options = parser.parse_args()
     try:
         musl = f"{platform.machine()}-unknown-linux-musl"
         ours = options.ours or cargo("csi-identity-cli", "csi-identity", "dist", target=musl)
-        section = (checks.measure if options.checks else measure)(ours.resolve())
+        chosen = checks.measure if options.checks else manifests.measure if options.manifests else measure
+        section = chosen(ours.resolve())
     except (OSError, Failure, subprocess.SubprocessError) as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)

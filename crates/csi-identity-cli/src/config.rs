@@ -7,7 +7,7 @@ mod checks;
 mod deserializers;
 mod file;
 mod reload;
-pub(crate) mod text_file;
+mod text_file;
 mod variables;
 
 use std::collections::BTreeMap;
@@ -19,7 +19,10 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::ValueEnum;
-use csi_identity::{Check, Endpoint, Plugin, PluginName, Readiness, Service, check_label_syntax};
+use csi_identity::{
+    Check, Endpoint, Plugin, PluginName, Readiness, Service, check_label_syntax, decode_text,
+};
+use csi_manifests::yaml;
 use schemars::{JsonSchema, schema_for};
 use serde::Deserialize;
 
@@ -258,7 +261,7 @@ impl Settings {
     /// Reads only `gate_on_readiness` and `publish_identity` from a file that has a mistake
     /// elsewhere. Without these keys, the gate would be open and `status` would not show that the
     /// mistake keeps the agent from being ready.
-    fn from_invalid_file(bytes: Vec<u8>) -> Self {
+    fn from_invalid_file(bytes: &[u8]) -> Self {
         #[derive(Default, Deserialize)]
         #[serde(default)]
         struct ReadinessKeys {
@@ -267,12 +270,12 @@ impl Settings {
             #[serde(deserialize_with = "deserialize_scalar")]
             publish_identity: bool,
         }
-        let text = text_file::without_json_comments(text_file::decode(bytes).unwrap_or_default());
+        let text = text_file::without_json_comments(decode_text(bytes).unwrap_or_default());
         // After a syntax error, the lines of the top-level keys can still be read one by one.
         let top_level_lines = text.lines().filter(|line| !line.starts_with(char::is_whitespace));
         let mut settings = Self::default();
         for part in top_level_lines.chain([text.as_str()]) {
-            let keys: ReadinessKeys = file::parse_or_default(part);
+            let keys: ReadinessKeys = yaml::deserialize(part).unwrap_or_default();
             settings.gate_on_readiness |= keys.gate_on_readiness;
             settings.publish_identity |= keys.publish_identity;
         }

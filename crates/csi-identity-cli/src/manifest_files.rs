@@ -4,12 +4,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context, ensure};
-use csi_identity::read_limited;
+use csi_identity::{decode_text, read_text};
+use csi_manifests::yaml::{MAX_INPUT_MIB, YamlReader};
 
-use crate::config::text_file::decode;
-
-/// The maximum size of each manifest file in MiB. An export of a whole cluster can be large.
-const MAX_FILE_MIB: u32 = 64;
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// Reads each manifest file, and passes its path and text to `add`. An entry of `paths` may also be
@@ -18,41 +15,56 @@ pub(crate) fn read_manifest_files(
     paths: &[PathBuf],
     mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut decode_and_add = |path: Option<&Path>, bytes| anyhow::Ok(add(path, &decode(bytes)?)?);
+    let cannot_use = |path: Option<&Path>| match path {
+        Some(path) => format!("cannot use {}", path.display()),
+        None => "cannot use the standard input".to_owned(),
+    };
+    let mut files = Vec::new();
     for path in paths {
         if path == Path::new("-") {
-            read_pipe(io::stdin())
-                .and_then(|bytes| decode_and_add(None, bytes))
-                .context("cannot use the standard input")?;
-            continue;
+            files.push(None);
+        } else {
+            let listed = list_manifest_files(path).with_context(|| cannot_use(Some(path)))?;
+            files.extend(listed.into_iter().map(Some));
         }
-        for file in
-            list_manifest_files(path).with_context(|| format!("cannot use {}", path.display()))?
-        {
-            let bytes = read_limited(&file, MAX_FILE_MIB).map_err(anyhow::Error::from);
-            bytes
-                .and_then(|bytes| decode_and_add(Some(&file), bytes))
-                .with_context(|| format!("cannot use {}", file.display()))?;
-        }
+    }
+
+    // All files are read before the first is parsed, so that too large an input fails at once.
+    let mut size_check = YamlReader::default();
+    let mut read = |file: Option<&Path>| {
+        let text = match file {
+            Some(file) => read_text(file, MAX_INPUT_MIB)?,
+            None => read_pipe(io::stdin())?,
+        };
+        size_check.start_file(&text)?;
+        anyhow::Ok(text)
+    };
+    let mut texts = Vec::new();
+    for file in files.iter().map(Option::as_deref) {
+        texts.push((file, read(file).with_context(|| cannot_use(file))?));
+    }
+    for (file, text) in texts {
+        add(file, &text).with_context(|| cannot_use(file))?;
     }
     Ok(())
 }
 
-/// Reads all bytes from standard input, and fails if the input is empty or too large.
+/// Reads all text from standard input, and fails if the input is empty or too large.
 ///
 /// This function takes a reader, because opening /dev/stdin fails if standard input is a socket.
-fn read_pipe(input: impl io::Read) -> anyhow::Result<Vec<u8>> {
-    let max_bytes = u64::from(MAX_FILE_MIB) << 20;
+fn read_pipe(input: impl io::Read) -> anyhow::Result<String> {
+    let max_bytes = u64::from(MAX_INPUT_MIB) << 20;
     let mut bytes = Vec::new();
     io::copy(&mut input.take(max_bytes + 1), &mut bytes)?;
-    ensure!(bytes.len() as u64 <= max_bytes, "expected at most {MAX_FILE_MIB} MiB");
+    ensure!(bytes.len() as u64 <= max_bytes, "expected at most {MAX_INPUT_MIB} MiB");
+    let text = decode_text(&bytes)?;
     // A failed `helm template` gives empty input. The command must then fail, instead of
     // succeeding with only the other files.
     ensure!(
-        !bytes.trim_ascii().is_empty(),
+        !text.trim_ascii().is_empty(),
         "expected a CSIDriver or other Kubernetes objects, got no input"
     );
-    Ok(bytes)
+    Ok(text)
 }
 
 /// Returns the manifest files in a directory, or the path itself if it is not a directory.
@@ -87,6 +99,6 @@ mod tests {
     #[test]
     fn reading_manifests_from_empty_standard_input_is_an_error() {
         assert!(read_pipe(&b"\n"[..]).unwrap_err().to_string().ends_with("got no input"));
-        assert_eq!(read_pipe(&b"kind: Role"[..]).unwrap(), b"kind: Role");
+        assert_eq!(read_pipe(&b"kind: Role"[..]).unwrap(), "kind: Role");
     }
 }

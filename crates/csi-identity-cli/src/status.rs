@@ -17,6 +17,7 @@ use csi_identity::{PluginName, parse_duration};
 use serde::Serialize;
 
 use self::summary::DriverSummary;
+use self::text::shell_word;
 use crate::output::{OutputFormat, printable, write_json};
 
 /// Show the drivers in a cluster: versions, readiness, and what is stuck
@@ -102,21 +103,11 @@ impl StatusCommand {
     fn kubectl_flags(&self) -> String {
         let mut flags = String::new();
         if let Some(kubeconfig) = &self.kubeconfig {
-            flags += &format_shell_flag("kubeconfig", &kubeconfig.to_string_lossy());
+            flags += &format!(" --kubeconfig={}", shell_word(&kubeconfig.to_string_lossy()));
         }
         if let Some(context) = &self.context {
-            flags += &format_shell_flag("context", context);
+            flags += &format!(" --context={}", shell_word(context));
         }
         flags
-    }
-}
-
-/// Formats ` --NAME=VALUE` for a shell command, and quotes the value if necessary.
-fn format_shell_flag(name: &str, value: &str) -> String {
-    let is_safe = |character: char| character.is_alphanumeric() || "-_./:@".contains(character);
-    if value.chars().all(is_safe) {
-        format!(" --{name}={value}")
-    } else {
-        format!(" --{name}='{}'", value.replace('\'', r"'\''"))
     }
 }

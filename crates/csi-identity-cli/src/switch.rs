@@ -5,17 +5,16 @@
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
-use csi_identity::printable;
-use csi_identity::{Check, read_limited};
+use csi_identity::{Check, decode_text, printable, read_text};
 use csi_manifests::sidecars::{Job, Version};
 use csi_manifests::switch::{self, Config, Documents, Options, kube_version, sidecar_version};
 
-use crate::config::{ConfigFile, FileVersion, text_file};
+use crate::config::{ConfigFile, FileVersion};
 use crate::manifest_files::read_manifest_files;
 use crate::sidecars::agent_argument_validator;
 
@@ -85,7 +84,8 @@ impl SwitchCommand {
         let mut documents = Documents::default();
         read_manifest_files(&self.files, |_, text| documents.read(text))?;
         let summary = self.apply(&mut documents)?;
-        out.write_all(documents.to_string().as_bytes())?;
+        let mut out = BufWriter::new(out);
+        write!(out, "{documents}")?;
         out.flush()?;
         for line in summary {
             // The manifests are complete even if standard error is closed.
@@ -127,7 +127,7 @@ fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow:
     config.path = Some(path.display().to_string());
     config.publishes_identity = settings.publish_identity;
     config.removes_taint = settings.startup_taint.is_some();
-    config.files.insert("config.yaml".to_owned(), text_file::decode(bytes)?);
+    config.files.insert("config.yaml".to_owned(), decode_text(&bytes)?);
     for file in settings.ca_files() {
         let ca_path = file.display();
         if file.is_absolute() && config.files["config.yaml"].contains(&ca_path.to_string()) {
@@ -141,7 +141,7 @@ fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow:
             _ => bail!("expected a ca_file next to {}, got {ca_path}", path.display()),
         };
         Check::validate_ca_file(&*file)?;
-        let certificates = text_file::decode(read_limited(&*file, 1)?)?;
+        let certificates = read_text(&*file, 1)?;
         ensure!(
             !certificates.contains("PRIVATE KEY"),
             "{ca_path} has a private key, which a ConfigMap would reveal"

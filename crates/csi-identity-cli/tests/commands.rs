@@ -499,6 +499,22 @@ fn simulated_kubelet_writes_its_kubernetes_objects_and_its_call_trace_to_files()
 }
 
 #[test]
+fn a_node_id_with_markup_stays_text_in_the_trace_of_the_simulated_kubelet() {
+    let node = TestNode::new();
+    let config = node.path("driver.yaml");
+    fs::write(&config, r#"node: {node_id: "a\r```\r<img src=x>%%{init}"}"#).unwrap();
+    let _driver = node.start_driver_with(&format!("--config {config}"));
+    let _agent = node.start_agent("");
+    let trace = node.path("trace.md");
+    let kubelet = node.start_kubelet(&format!("--trace {trace}"));
+    kubelet.wait_for_event("NodeGetInfo", 1);
+    kubelet.0.stop();
+    let trace = fs::read_to_string(trace).unwrap();
+    assert!(trace.contains(r"a\r#96;#96;#96;\r#60;img src=x>#37;#37;{init}"), "{trace}");
+    assert!(!trace.contains(['\r', '<']) && trace.matches("```").count() == 2, "{trace}");
+}
+
+#[test]
 fn wait_registered_command_succeeds_only_after_the_kubelet_registers_the_driver() {
     let node = TestNode::new();
     let file = node.path("state.json");

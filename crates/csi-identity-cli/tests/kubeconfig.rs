@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli_process::{CliOutput, CliProcess, free_port, run_cli, temp_dir};
+use crate::files::{in_random_encoding, with_yaml_noise};
 use crate::https;
 
 /// A fake API server or proxy that responds to every request with 403 Forbidden.
@@ -210,6 +211,46 @@ fn a_kubeconfig_in_utf16_with_a_relative_token_file_path_is_accepted() {
         home.run_status(&[]).assert_exit(2, &["RBAC forbids all lists"]);
     }
     assert!(request_heads.try_recv().unwrap().contains("Bearer mine"));
+}
+
+#[test]
+fn noise_in_a_kubeconfig_or_in_the_output_of_its_login_plugin_does_not_change_the_login() {
+    for seed in 0..8 {
+        let random = &mut fastrand::Rng::with_seed(seed);
+        let ForbiddingServer { url: server, request_heads } = start_forbidding_server("https");
+        let home = HomeDirectory::new(&server, json!({}));
+        let kubeconfig = format!(
+            "current-context: c\ncommit: 1234e567\nclusters:\n- name: c\n  cluster:\n    {}\n\
+             contexts:\n- name: c\n  context:\n    cluster: c\n    user: u\n\
+             users:\n- name: u\n  user:\n    {}\n",
+            https::cluster_at(&server),
+            login_plugin("exec /bin/cat credential"),
+        );
+        for (name, text) in
+            [(".kube/config", &*kubeconfig), ("credential", "status:\n  token: mine")]
+        {
+            let bytes = in_random_encoding(&with_yaml_noise(text, random), random);
+            fs::write(home.0.path().join(name), bytes).unwrap();
+        }
+        home.run_status(&[]).assert_exit(2, &["RBAC forbids all lists"]);
+        assert!(request_heads.try_recv().unwrap().contains("Bearer mine"), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_kubeconfig_with_7000_clusters_is_read() {
+    let mut text = "current-context: missing\n".to_owned();
+    for (list, entry) in [
+        ("clusters", "cluster: {server: a, certificate-authority: a, tls-server-name: a}"),
+        ("contexts", "context: {cluster: a, user: a, namespace: a}"),
+        ("users", "user: {client-certificate: a, client-key: a, token: a}"),
+    ] {
+        text += &format!("{list}:\n");
+        text.extend((0..7000).map(|index| format!("- {{name: n{index}, extra: a, {entry}}}\n")));
+    }
+    let home = HomeDirectory(temp_dir());
+    home.write("large", &text);
+    home.run_status(&[("KUBECONFIG", "large")]).assert_exit(2, &[r#"context "missing""#]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod commands;
 mod config;
 mod docs;
 mod doctor;
+mod files;
 mod fragile_driver;
 mod health;
 mod https;

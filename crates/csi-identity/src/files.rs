@@ -1,4 +1,4 @@
-//! Reads configuration files, with a size limit.
+//! Reads users' files, with a size limit, and decodes their text.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -24,9 +24,56 @@ pub fn read_limited(path: impl AsRef<Path>, max_mib: u32) -> io::Result<Vec<u8>>
     Ok(bytes)
 }
 
+/// Reads a whole text file of at most `max_mib` MiB.
+///
+/// # Errors
+///
+/// Returns the errors of [`read_limited`] and [`decode_text`].
+#[doc(hidden)]
+pub fn read_text(path: impl AsRef<Path>, max_mib: u32) -> io::Result<String> {
+    decode_text(&read_limited(path, max_mib)?)
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes. The mark is removed.
+///
+/// # Errors
+///
+/// Returns [`ErrorKind::InvalidData`] for any other content.
+#[doc(hidden)]
+pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
+    let (text, _, had_errors) = encoding_rs::UTF_8.decode(bytes);
+    // No text has a zero character, but the decoder accepts it, as in UTF-16 without a mark.
+    if had_errors || text.contains('\0') {
+        let message = "expected text in UTF-8, or in UTF-16 with a byte-order mark";
+        return Err(io::Error::new(ErrorKind::InvalidData, message));
+    }
+    Ok(text.into_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_utf8_and_utf16_with_a_byte_order_mark_are_decoded() {
+        for bytes in [
+            &b"a\xc3\xa9"[..],
+            b"\xef\xbb\xbfa\xc3\xa9",
+            b"\xff\xfea\0\xe9\0",
+            b"\xfe\xff\0a\0\xe9",
+        ] {
+            assert_eq!(decode_text(bytes).unwrap(), "aé");
+        }
+        for (what, bytes) in [
+            ("Latin-1", &b"a\xe9"[..]),
+            ("UTF-16 without a mark", b"a\0b\0"),
+            ("truncated UTF-16", b"\xff\xfea\0b"),
+            ("UTF-32", b"\xff\xfe\0\0a\0\0\0"),
+        ] {
+            let error = decode_text(bytes).expect_err(what).to_string();
+            assert_eq!(error, "expected text in UTF-8, or in UTF-16 with a byte-order mark");
+        }
+    }
 
     #[test]
     fn read_limited_reads_a_file_of_exactly_the_size_limit_and_rejects_a_larger_file() {

@@ -163,7 +163,7 @@ pub use clap;
 pub use client::{CallError, Client, code_name, is_final_code};
 pub use csi_proto as proto;
 pub use error::{Error, InvalidValue};
-pub use files::read_limited;
+pub use files::{decode_text, read_limited, read_text};
 pub use grpc_socket;
 pub use grpc_socket::{BindOptions, Endpoint, Listener, ServeOptions};
 pub use identity::capabilities::{Service, VolumeExpansion};

@@ -4,13 +4,15 @@
 //! an object that a later object with the same name replaces. Each such case is an [`IgnoredYaml`].
 
 use std::collections::HashMap;
-use std::{io, ptr};
+use std::sync::Arc;
+use std::{io, iter, ptr};
 
 use serde_json::Value;
 
 use crate::Location;
 use crate::objects::{self, entries, kind_and_name, name, namespace};
-use crate::yaml_outline::{OutlineNode, RepeatedKey, parse_outline};
+use crate::yaml::YamlReader;
+use crate::yaml::outline::{NodeId, Outline, OutlineNode, RepeatedKey};
 
 /// The Kubernetes objects of all files that were read, with the location of each object.
 #[derive(Clone, Default)]
@@ -24,7 +26,7 @@ pub struct ManifestFiles {
     /// The position in the files of each Kubernetes object, in the same order as the field
     /// `objects`.
     sources: Vec<ObjectSource>,
-    documents: Vec<SourceDocument>,
+    reader: YamlReader,
     /// The index of each object in `objects`, by its `Kind/name` label and its namespace.
     object_indexes: HashMap<(String, Option<String>), usize>,
 }
@@ -44,31 +46,25 @@ pub struct IgnoredYaml {
     pub is_override: bool,
 }
 
-/// The text of one YAML document, and its position in a file.
+/// The name and the YAML tree of one file.
+struct SourceFile {
+    name: Option<String>,
+    outline: Outline,
+}
+
+/// The origin of one YAML document.
 #[derive(Clone)]
 struct SourceDocument {
-    file: Option<String>,
+    file: Arc<SourceFile>,
     /// The Helm template that the document was rendered from, according to its `# Source:` comment.
-    template: Option<String>,
-    /// The number of lines that precede the document in its file.
-    lines_before: usize,
-    text: String,
+    template: Option<Arc<str>>,
 }
 
 /// The position at which an object is written in the input.
 #[derive(Clone)]
 struct ObjectSource {
-    /// The index of the YAML document that contains the Kubernetes object, in
-    /// `ManifestFiles::documents`.
-    document_index: usize,
-    /// The index of the top-level YAML map that contains the Kubernetes object. It is usually 0,
-    /// but the text of one document has several top-level maps if YAML's end marker `...` separates
-    /// them.
-    root_index: usize,
-    /// The path from the top-level YAML map to the Kubernetes object: `["items", INDEX]` for an
-    /// item of a List, and empty otherwise.
-    path: Vec<String>,
-    location: Location,
+    document: SourceDocument,
+    node: NodeId,
 }
 
 impl ManifestFiles {
@@ -76,28 +72,27 @@ impl ManifestFiles {
     ///
     /// # Errors
     ///
-    /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization. No
-    /// object of the file is added in that case.
+    /// Fails if the text is neither YAML nor JSON, is above a limit, or is a Helm template or a
+    /// kustomization. No object of the file is added in that case.
     pub fn read(&mut self, file_name: Option<&str>, text: &str) -> io::Result<()> {
-        let mut parsed_documents = Vec::new();
-        for (lines_before, text) in objects::split_documents(text.trim_start_matches('\u{feff}')) {
+        let mut outline = Outline::default();
+        let mut roots = Vec::new();
+        for (lines_before, text) in objects::split_documents(&self.reader.start_file(text)?) {
             // A CRD with a second `kind` is parsed, because it may hide another object.
             let kind_lines = text.lines().filter(|line| line.starts_with("kind:"));
-            if objects::is_crd(&text) && kind_lines.count() == 1 {
+            if objects::is_crd(text) && kind_lines.count() == 1 {
                 continue;
             }
-            let values = objects::parse_documents(&text, lines_before);
-            // This check comes before the syntax error, because its message is more helpful.
-            objects::reject_unrendered(&text, values.as_deref().ok())?;
-            let values = values?;
+            let values =
+                objects::parse_manifest(&mut self.reader, text, lines_before, Some(&mut outline))?;
             let template =
-                text.lines().find_map(|line| line.strip_prefix("# Source: ")).map(str::to_owned);
-            let file = file_name.map(str::to_owned);
-            parsed_documents.push((SourceDocument { file, template, lines_before, text }, values));
+                text.lines().find_map(|line| line.strip_prefix("# Source: ")).map(Arc::from);
+            let maps = values.into_iter().filter(Value::is_object);
+            roots.extend(maps.map(|root| (root, template.clone())));
         }
-        for (document, values) in parsed_documents {
-            self.add_document(&document, values);
-            self.documents.push(document);
+        let file = Arc::new(SourceFile { name: file_name.map(str::to_owned), outline });
+        for ((root, template), node) in roots.into_iter().zip(file.outline.root_maps()) {
+            self.add_document(&SourceDocument { file: file.clone(), template }, root, node);
         }
         Ok(())
     }
@@ -108,56 +103,44 @@ impl ManifestFiles {
     /// and more deeply nested fields. The function locates the last pointer that really points into
     /// the object. The second argument says whether the quoted YAML in the result may show the
     /// field's value.
-    pub fn locator(&self) -> impl FnMut(&[*const Value], bool) -> Option<Location> {
+    pub fn locator(&self) -> impl Fn(&[*const Value], bool) -> Option<Location> {
         let index_by_address: HashMap<_, usize> =
             self.objects.iter().map(ptr::from_ref).zip(0..).collect();
-        let mut outline_cache = HashMap::new();
         move |addresses, shows_value| {
             let object_index = *index_by_address.get(addresses.first()?)?;
             let object = &self.objects[object_index];
             let path_in_object =
                 addresses.iter().rev().find_map(|address| path_to_value(object, *address))?;
-            let source = &self.sources[object_index];
-            let document = &self.documents[source.document_index];
-            let roots = outline_cache
-                .entry(source.document_index)
-                .or_insert_with(|| parse_outline(&document.text));
-            let object_node = roots.get(source.root_index)?.descend(&source.path);
-            let node = object_node.descend(&path_in_object).identifying_field();
-            Some(document.locate(node, shows_value))
+            Some(self.sources[object_index].locate(&path_in_object, shows_value))
         }
     }
 
-    /// Adds the Kubernetes objects in `values`, the parsed content of `document`. Also records the
+    /// Adds the Kubernetes objects in `root`, the parsed content of `document`. Also records the
     /// YAML that has no effect, such as repeated keys.
-    ///
-    /// Append the document to `self.documents` right after this call, because the stored positions
-    /// of the objects refer to that index.
-    fn add_document(&mut self, document: &SourceDocument, values: Vec<Value>) {
-        let document_index = self.documents.len();
-        let roots = parse_outline(&document.text);
-        let empty_node = OutlineNode::default();
-        for (root_index, mut root) in values.into_iter().filter(Value::is_object).enumerate() {
-            let root_node = roots.get(root_index).unwrap_or(&empty_node);
-            let items: Vec<_> =
-                objects::objects_in_document(&mut root).iter_mut().map(Value::take).collect();
-            // A single object is its own item, so taking the items has left null in its place.
-            let is_list = !root.is_null();
-            if is_list {
-                self.record_ignored_yaml_in_node(document, "List", root_node, "");
+    fn add_document(
+        &mut self,
+        document: &SourceDocument,
+        mut root: Value,
+        root_node: OutlineNode<'_>,
+    ) {
+        let items: Vec<_> =
+            objects::objects_in_document(&mut root).iter_mut().map(Value::take).collect();
+        // A single object is its own item, so taking the items has left null in its place.
+        let is_list = !root.is_null();
+        let mut items_node = None;
+        if is_list {
+            self.record_ignored_yaml_in_node(document, "List", root_node, "");
+            items_node = root_node.field("items");
+        }
+        // Items that come from an alias have no nodes of their own.
+        let item_nodes = items_node.into_iter().flat_map(OutlineNode::children);
+        let item_nodes = item_nodes.chain(iter::repeat(items_node.unwrap_or(root_node)));
+        for (mut object, node) in items.into_iter().zip(item_nodes) {
+            inherit_type_from_list(&mut object, &root);
+            if object["kind"].is_string() {
+                self.record_ignored_yaml_in_tree(document, &kind_and_name(&object), node, "");
             }
-            for (index, mut object) in items.into_iter().enumerate() {
-                inherit_type_from_list(&mut object, &root);
-                let path =
-                    if is_list { vec!["items".to_owned(), index.to_string()] } else { Vec::new() };
-                let node = root_node.descend(&path);
-                if object["kind"].is_string() {
-                    self.record_ignored_yaml_in_tree(document, &kind_and_name(&object), node, "");
-                }
-                let location = document.locate(node.identifying_field(), true);
-                let source = ObjectSource { document_index, root_index, path, location };
-                self.add_object(object, source);
-            }
+            self.add_object(object, ObjectSource { document: document.clone(), node: node.id });
         }
     }
 
@@ -170,7 +153,7 @@ impl ManifestFiles {
         let new_entry = |case, message, is_override| IgnoredYaml {
             case,
             message,
-            location: source.location.clone(),
+            location: source.locate(&[], true),
             is_override,
         };
         let name = name(&object);
@@ -204,7 +187,7 @@ impl ManifestFiles {
         // A Helm hook may redefine an object, because Helm applies each hook at its own time.
         let is_helm_hook = !object["metadata"]["annotations"]["helm.sh/hook"].is_null();
         if *earlier != object && !is_helm_hook {
-            let earlier_location = &self.sources[index].location;
+            let earlier_location = self.sources[index].locate(&[], true);
             let message = format!(
                 "{} replaces a different definition at {earlier_location}",
                 kind_and_name(&object)
@@ -224,7 +207,7 @@ impl ManifestFiles {
         &mut self,
         document: &SourceDocument,
         object_label: &str,
-        node: &OutlineNode<'_>,
+        node: OutlineNode<'_>,
         field: &str,
     ) {
         // In a malformed Secret, a key can be part of a secret value, which no message may show.
@@ -235,8 +218,8 @@ impl ManifestFiles {
             return;
         }
         self.record_ignored_yaml_in_node(document, object_label, node, field);
-        for child in node.children.iter().filter(|child| !child.children.is_empty()) {
-            let child_field = child.key.as_deref().unwrap_or(field);
+        for child in node.children().filter(|child| child.has_children()) {
+            let child_field = child.key().unwrap_or(field);
             self.record_ignored_yaml_in_tree(document, object_label, child, child_field);
         }
     }
@@ -247,14 +230,14 @@ impl ManifestFiles {
         &mut self,
         document: &SourceDocument,
         object_label: &str,
-        node: &OutlineNode<'_>,
+        node: OutlineNode<'_>,
         field: &str,
     ) {
         for RepeatedKey { earlier, later } in node.repeated_keys() {
-            let key = later.key.as_deref().unwrap_or_default();
+            let key = later.key().unwrap_or_default();
             let separator_hint = missing_separator_hint(node, field, key);
             let hint = separator_hint.unwrap_or("");
-            let line = document.lines_before + earlier.line;
+            let line = earlier.line();
             self.ignored_yaml.push(IgnoredYaml {
                 case: format!("{object_label}/{key}"),
                 message: format!(
@@ -270,10 +253,10 @@ impl ManifestFiles {
         }
 
         // YAML reads a no-break space or a full-width space as part of the key.
-        let is_wrongly_indented = |child: &&OutlineNode<'_>| {
-            child.key.as_ref().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
+        let is_wrongly_indented = |child: &OutlineNode<'_>| {
+            child.key().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
         };
-        if let Some(child) = node.children.iter().find(is_wrongly_indented) {
+        if let Some(child) = node.children().find(is_wrongly_indented) {
             self.ignored_yaml.push(IgnoredYaml {
                 case: format!("{object_label}/indentation"),
                 message: format!("{object_label} is indented with a no-break or full-width space"),
@@ -287,13 +270,22 @@ impl ManifestFiles {
 impl SourceDocument {
     /// Returns the file and line of a YAML node in this document. `shows_value` says whether the
     /// quoted YAML in the result may include the node's value.
-    fn locate(&self, node: &OutlineNode<'_>, shows_value: bool) -> Location {
+    fn locate(&self, node: OutlineNode<'_>, shows_value: bool) -> Location {
         Location {
-            file: self.file.clone(),
-            line: self.lines_before + node.line,
-            template: self.template.clone(),
+            file: self.file.name.clone(),
+            line: node.line(),
+            template: self.template.as_deref().map(str::to_owned),
             snippet: node.snippet(shows_value),
         }
+    }
+}
+
+impl ObjectSource {
+    /// Returns the file and line of the field at this path in the object. `shows_value` is as for
+    /// [`SourceDocument::locate`].
+    fn locate(&self, path: &[String], shows_value: bool) -> Location {
+        let node = self.document.file.outline.node(self.node).descend(path);
+        self.document.locate(node.identifying_field(), shows_value)
     }
 }
 
@@ -311,8 +303,8 @@ fn inherit_type_from_list(item: &mut Value, list: &Value) {
 
 /// Returns a hint for the user if a repeated key suggests that two YAML documents or two list
 /// entries were joined by mistake. `field` is the name of the field that contains `map`.
-fn missing_separator_hint(map: &OutlineNode<'_>, field: &str, key: &str) -> Option<&'static str> {
-    let is_list_entry = map.key.is_none();
+fn missing_separator_hint(map: OutlineNode<'_>, field: &str, key: &str) -> Option<&'static str> {
+    let is_list_entry = map.key().is_none();
     match (field, key) {
         ("", "apiVersion" | "kind" | "metadata" | "items") => Some(" (a --- may be missing)"),
         ("rules" | "subjects", _) | (_, "name" | "mountPath" | "key") if is_list_entry => {

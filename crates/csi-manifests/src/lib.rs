@@ -33,7 +33,6 @@ pub mod sidecars;
 pub mod switch;
 
 mod location;
-mod yaml_outline;
 
 // The hidden modules model the deployment of a driver. csi-testkit builds its rules on them, and
 // requires the exact version of this crate, because they may change in any release.
@@ -63,5 +62,7 @@ pub mod reserved_parameters;
 pub mod running_driver;
 #[doc(hidden)]
 pub mod workload;
+#[doc(hidden)]
+pub mod yaml;
 
 pub use location::Location;

@@ -1,23 +1,24 @@
 //! Reads Kubernetes objects from YAML or JSON, as people, Helm, kustomize and kubectl save them.
 
-use std::borrow::Cow;
-use std::io;
+use std::{io, iter};
 
 use serde::de::IgnoredAny;
 use serde_json::Value;
-use serde_saphyr::{DuplicateKeyPolicy, Error};
 
-/// Parses a YAML or JSON file into its objects.
+use crate::yaml::YamlReader;
+use crate::yaml::outline::Outline;
+
+/// Parses a YAML or JSON file into its objects. `file` comes from [`YamlReader::start_file`].
 ///
 /// Each List is replaced by its items, and empty documents are omitted.
 ///
 /// # Errors
 ///
-/// Fails if the text is neither YAML nor JSON.
-pub fn parse_objects(text: &str) -> io::Result<Vec<Value>> {
+/// Fails if the text is neither YAML nor JSON, or is above a limit.
+pub fn parse_objects(reader: &mut YamlReader, file: &str) -> io::Result<Vec<Value>> {
     let mut documents = Vec::new();
-    for (lines_before, part) in split_documents(text) {
-        documents.extend(parse_documents(&part, lines_before)?);
+    for (lines_before, part) in split_documents(file) {
+        documents.extend(parse_documents(reader, part, lines_before, None)?);
     }
     let objects = documents.iter_mut().flat_map(objects_in_document).map(Value::take);
     Ok(objects.filter(|object| !object.is_null()).collect())
@@ -26,43 +27,54 @@ pub fn parse_objects(text: &str) -> io::Result<Vec<Value>> {
 /// Splits a file into its documents: before each `---`, or between consecutive JSON objects.
 ///
 /// Each entry of the result has the number of lines before a document, and the document's text.
-pub fn split_documents(file: &str) -> Vec<(usize, String)> {
-    if let Some(objects) = split_json_stream(file) {
-        return objects;
-    }
-    // A directive such as %YAML belongs to the document that starts after the directive.
-    let is_same_document =
-        |line: &&str, next_line: &&str| !is_document_marker(next_line) || line.starts_with('%');
-    let lines: Vec<_> = file.split_inclusive('\n').collect();
-    let mut documents = Vec::new();
-    let mut lines_before = 0;
-    for document_lines in lines.chunk_by(is_same_document) {
-        documents.push((lines_before, document_lines.concat()));
-        lines_before += document_lines.len();
-    }
-    documents
+pub(crate) fn split_documents(file: &str) -> impl Iterator<Item = (usize, &str)> {
+    let first_length = if is_json_stream(file) { first_json_length } else { first_yaml_length };
+    let mut rest = file;
+    let mut line_count = 0;
+    iter::from_fn(move || {
+        let document;
+        (document, rest) = rest.split_at(first_length(rest)?);
+        let lines_before = line_count;
+        line_count += document.matches('\n').count();
+        Some((lines_before, document))
+    })
 }
 
-/// Splits a file that has several consecutive JSON objects, as `jq` prints them.
-///
-/// Each entry of the result has the number of lines before an object, and the object's text.
-/// Returns `None` unless the file consists of at least two JSON objects.
-fn split_json_stream(file: &str) -> Option<Vec<(usize, String)>> {
-    let file = file.trim_start_matches('\u{feff}');
-    let mut stream = serde_json::Deserializer::from_str(file).into_iter::<IgnoredAny>();
-    let mut parts = Vec::new();
-    let mut start = 0;
-    let mut lines_before = 0;
-    while let Some(value) = stream.next() {
-        let part = &file[start..stream.byte_offset()];
-        if value.is_err() || !part.trim_start().starts_with('{') {
-            return None;
-        }
-        parts.push((lines_before, part.to_owned()));
-        lines_before += part.matches('\n').count();
-        start = stream.byte_offset();
+/// Whether a file consists of at least two consecutive JSON objects, as `jq` prints them.
+fn is_json_stream(file: &str) -> bool {
+    let mut rest = file;
+    let mut count = 0;
+    while let Some(length) = first_json_length(rest) {
+        rest = &rest[length..];
+        count += 1;
     }
-    if parts.len() > 1 { Some(parts) } else { None }
+    count > 1 && rest.trim_ascii().is_empty()
+}
+
+/// Returns the length of the JSON object at the start of a text, if the text starts with one.
+fn first_json_length(text: &str) -> Option<usize> {
+    if !text.trim_ascii_start().starts_with('{') {
+        return None;
+    }
+    let mut stream = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    stream.next()?.ok()?;
+    Some(stream.byte_offset())
+}
+
+/// Returns the length of the YAML document at the start of a text, or `None` for an empty text.
+fn first_yaml_length(text: &str) -> Option<usize> {
+    let mut lines = text.split_inclusive('\n');
+    let mut previous = lines.next()?;
+    let mut length = previous.len();
+    for line in lines {
+        // A directive such as %YAML belongs to the document that starts after the directive.
+        if is_document_marker(line) && !previous.starts_with('%') {
+            break;
+        }
+        length += line.len();
+        previous = line;
+    }
+    Some(length)
 }
 
 /// Whether a line starts with the YAML document marker `---`.
@@ -80,91 +92,41 @@ pub fn objects_in_document(document: &mut Value) -> &mut [Value] {
     document["items"].as_array_mut().map(Vec::as_mut_slice).unwrap_or_default()
 }
 
-/// Parses one part of a YAML or JSON file, and returns the documents in that part.
-///
-/// `lines_before` is the number of lines that precede the part in its file.
-///
-/// # Errors
-///
-/// Fails if the text is neither YAML nor JSON. The message has the line number in the file, but
-/// does not quote the line.
-pub fn parse_documents(text: &str, lines_before: usize) -> io::Result<Vec<Value>> {
-    let options = yaml_options();
-    let mut text = Cow::Borrowed(text.trim_start_matches('\u{feff}'));
-    loop {
-        let error = match serde_saphyr::from_multiple_with_options(&text, options.clone()) {
-            Ok(documents) => return Ok(documents),
-            Err(error) => error,
-        };
-        let Some(offset) = offset_of_overflowing_number(&text, &error) else {
-            return Err(syntax_error(&text, &error, lines_before));
-        };
-        // The YAML tag makes the next attempt read the number as a string, as Kubernetes does.
-        text.to_mut().insert_str(offset, "!!str ");
+/// Parses a document like [`parse_documents`], but also fails for a Helm template or a
+/// kustomization.
+pub(crate) fn parse_manifest(
+    reader: &mut YamlReader,
+    text: &str,
+    lines_before: usize,
+    outline: Option<&mut Outline>,
+) -> io::Result<Vec<Value>> {
+    let documents = parse_documents(reader, text, lines_before, outline);
+    let is_above_limit =
+        documents.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::FileTooLarge);
+    if !is_above_limit {
+        // This check comes before a syntax error, because its message is more helpful.
+        reject_unrendered(text, documents.as_deref().ok())?;
     }
+    documents
 }
 
-/// Returns the options with which the YAML parser reads manifests as Kubernetes does.
-fn yaml_options() -> serde_saphyr::Options {
-    let mut options = serde_saphyr::Options::default();
-    // Charts often repeat a label, and kubectl takes the last value.
-    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
-    // Kubernetes reads `defaultMode: 0644` as octal.
-    options.legacy_octal_numbers = true;
-    // The default size limits are too small for a cluster's CRDs. The limits on aliases still
-    // apply.
-    if let Some(budget) = &mut options.budget {
-        budget.max_documents = usize::MAX;
-        budget.max_events = usize::MAX;
-        budget.max_nodes = usize::MAX;
-    }
-    options
-}
-
-/// Returns the byte offset of the value that caused a parse error, if that value is a number that
-/// is too large for a float.
-///
-/// The commit hash `1234e56789` is an example. Kubernetes reads this value as a string.
-fn offset_of_overflowing_number(text: &str, error: &Error) -> Option<usize> {
-    let Error::NonFiniteFloat { location, .. } = error.without_snippet() else { return None };
-    let character_index = location.span().offset().try_into().ok()?;
-    let (byte_offset, first_character) = text.char_indices().nth(character_index)?;
-    first_character.is_ascii_digit().then_some(byte_offset)
-}
-
-/// Converts an error of the YAML parser to an error that has only the line number and a hint.
-///
-/// The parser's own message would quote the line, which may contain a secret.
-fn syntax_error(text: &str, error: &Error, lines_before: usize) -> io::Error {
-    let details = match error.location() {
-        Some(location) => {
-            let line = location.line() as usize;
-            format!(" in line {}{}", lines_before + line, misleading_character_hint(text, line))
+/// Parses one result of [`split_documents`], and returns the documents in that text. Also adds the
+/// documents to `outline`.
+fn parse_documents(
+    reader: &mut YamlReader,
+    text: &str,
+    lines_before: usize,
+    mut outline: Option<&mut Outline>,
+) -> io::Result<Vec<Value>> {
+    let mut documents = reader.parse(text, lines_before, &mut |event, span| {
+        if let Some(outline) = &mut outline {
+            outline.push(event, lines_before + span.start.line());
         }
-        None => String::new(),
-    };
-    invalid_data(format!("invalid YAML{details}"))
-}
-
-/// Returns a hint if a syntax error may come from a character that looks like a space or a colon,
-/// such as a tab. Returns the empty string otherwise.
-///
-/// The previous line is searched too, because the parser may notice the character one line late.
-fn misleading_character_hint(text: &str, error_line: usize) -> &'static str {
-    for line in text.lines().take(error_line).skip(error_line.saturating_sub(2)) {
-        let without_comment = line.split('#').next().unwrap_or_default();
-        let key = without_comment.split(": ").next().unwrap_or_default();
-        if key.contains('\t') {
-            return ": expected spaces, got a tab";
-        }
-        if key.contains(['\u{a0}', '\u{3000}']) {
-            return ": expected spaces, got a no-break or full-width space";
-        }
-        if key.contains('\u{ff1a}') {
-            return ": expected a colon, got a full-width colon";
-        }
-    }
-    ""
+    })?;
+    // A document without objects takes memory too.
+    let object_count = documents.iter_mut().flat_map(objects_in_document).count();
+    reader.count_objects(object_count.max(1))?;
+    Ok(documents)
 }
 
 /// Whether the text of a document is a CustomResourceDefinition (CRD).
@@ -176,13 +138,10 @@ pub fn is_crd(document: &str) -> bool {
 }
 
 /// Checks that a text is not a Helm template or a kustomization, which the user must render first.
+/// The error names the command that renders the text.
 ///
 /// `objects` is the parsed text, or `None` if the text is not valid YAML.
-///
-/// # Errors
-///
-/// Fails for a Helm template or a kustomization, and names the command that renders the text.
-pub fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
+fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
     if objects.unwrap_or_default().iter().any(is_kustomization) {
         return Err(invalid_data(
             "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`",

@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use crate::index::{ObjectIndex, namespaces_may_match};
+use crate::index::{AccountBinding, ObjectIndex, namespaces_may_match};
 use crate::objects::{entries, kind_and_name, name, namespace, text};
 
 /// The name prefixes of built-in Kubernetes and OpenShift roles that grant nothing that a sidecar
@@ -58,20 +58,13 @@ impl<'a> AccountPermissions<'a> {
     ) -> Self {
         let mut bindings = Vec::new();
         let mut is_bound_in_cluster = false;
-        for binding in objects.bindings_for(account_name) {
-            let matching_subjects: Vec<_> = entries(&binding["subjects"])
-                .iter()
-                .filter(|subject| {
-                    subject_includes_account(subject, binding, account_name, account_namespace)
-                })
-                .collect();
-            if matching_subjects.is_empty() {
-                continue;
-            }
+        for AccountBinding { binding, is_specific } in
+            objects.bindings_for(account_name, account_namespace)
+        {
             bindings.push(binding);
             if binding["kind"] == "ClusterRoleBinding"
                 && !is_unrelated_cluster_role(objects, text(&binding["roleRef"]["name"]))
-                && matching_subjects.into_iter().any(is_specific_subject)
+                && is_specific
             {
                 is_bound_in_cluster = true;
             }
@@ -247,45 +240,8 @@ fn is_unrelated_cluster_role(objects: &ObjectIndex<'_>, role_name: &str) -> bool
         || objects.find("ClusterRole", role_name, None).any(only_admits_pods)
 }
 
-/// Whether the subject of a role binding is one user or service account, or the group of one
-/// namespace's service accounts (`system:serviceaccounts:NAMESPACE`). Returns false for wider
-/// groups, such as `system:authenticated`.
-fn is_specific_subject(subject: &Value) -> bool {
-    subject["kind"] != "Group" || text(&subject["name"]).matches(':').count() == 2
-}
-
 fn binds_only_service_accounts(binding: &Value) -> bool {
     entries(&binding["subjects"]).iter().all(|subject| subject["kind"] == "ServiceAccount")
-}
-
-/// Whether a subject of a binding includes a service account: directly, by the account's user name,
-/// or through a group.
-fn subject_includes_account(
-    subject: &Value,
-    binding: &Value,
-    account_name: &str,
-    account_namespace: Option<&str>,
-) -> bool {
-    let subject_name = text(&subject["name"]);
-    let name_parts: Vec<_> = subject_name.split(':').collect();
-    match (text(&subject["kind"]), &name_parts[..]) {
-        ("ServiceAccount", _) => {
-            let stated_namespace = subject["namespace"].as_str().filter(|name| !name.is_empty());
-            let default_namespace =
-                if binding["kind"] == "RoleBinding" { namespace(binding) } else { None };
-            subject_name == account_name
-                && namespaces_may_match(stated_namespace.or(default_namespace), account_namespace)
-        }
-        ("User", ["system", "serviceaccount", user_namespace, user_name]) => {
-            *user_name == account_name
-                && namespaces_may_match(Some(user_namespace), account_namespace)
-        }
-        ("Group", ["system", "serviceaccounts" | "authenticated"]) => true,
-        ("Group", ["system", "serviceaccounts", group_namespace]) => {
-            namespaces_may_match(Some(group_namespace), account_namespace)
-        }
-        _ => false,
-    }
 }
 
 /// Whether a role has a rule for this verb and resource.

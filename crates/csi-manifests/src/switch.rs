@@ -32,6 +32,7 @@ use serde_json::Value;
 pub use self::config::Config;
 use self::contradictions::find_contradictions;
 pub use self::documents::Documents;
+use self::documents::ObjectVersions;
 use self::metrics::MetricsPorts;
 use self::permissions::{index_lasting_objects, missing_roles_and_bindings};
 use self::pod::{PodSwitcher, reason_to_skip_workload};
@@ -41,6 +42,7 @@ use crate::installation::Installation;
 use crate::objects::{invalid_data, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
+use crate::yaml::value::PackedValue;
 
 /// The message that `csi-identity switch` prints if the manifests have no CSI sidecars.
 const NO_SIDECARS_NOTE: &str = "nothing changed: the manifests have no pod with CSI sidecars. If an operator \
@@ -89,6 +91,16 @@ pub enum Format {
     Kustomize,
 }
 
+/// What [`switch`] adds to the manifests, and tells the user.
+#[derive(Default)]
+struct Additions {
+    /// The new objects, such as RBAC roles.
+    objects: Vec<Value>,
+    general_notes: Vec<String>,
+    /// The notes about each workload, with the index of the workload's object.
+    notes_by_index: Vec<(usize, WorkloadNotes)>,
+}
+
 /// Replaces the upstream sidecars in the documents with csi-identity, and adds missing RBAC roles.
 ///
 /// Returns the lines of a summary for the user. `validate` checks each argument that csi-identity
@@ -104,63 +116,14 @@ pub fn switch(
     options: &Options,
     validate: Validate<'_>,
 ) -> io::Result<Vec<String>> {
-    let old_objects = documents.objects();
-    if !old_objects.iter().any(|object| object["kind"].is_string()) {
-        return Err(invalid_data("expected Kubernetes objects, got none"));
+    let (mut versions, additions) = switch_containers(documents.objects(), options, validate)?;
+    // The objects change in place, because a second copy of a large input takes too much memory.
+    documents.swap_objects(&mut versions);
+    let result = add_permissions_and_write(documents, &versions, additions, options);
+    if result.is_err() {
+        documents.swap_objects(&mut versions);
     }
-    let installation = Installation::new(&old_objects, None);
-    let general_notes = check_options(&installation, options).map_err(invalid_data)?;
-    let mut summary = Summary { general: general_notes, workloads: Vec::new() };
-
-    // The first pass changes the containers. Each new object has the same index as its old object.
-    let index_by_address: HashMap<_, usize> =
-        old_objects.iter().map(ptr::from_ref).zip(0..).collect();
-    let mut new_objects = old_objects.clone();
-    let mut added_objects = Vec::new();
-    let mut notes_by_index = Vec::new();
-    let mut metrics_ports = MetricsPorts::new(&installation, options.metrics_port);
-    for workload in &installation.workloads {
-        let index = index_by_address[&ptr::from_ref(workload.object)];
-        let new_object = &mut new_objects[index];
-        let mut notes = WorkloadNotes::default();
-        let switcher = PodSwitcher { installation: &installation, workload, options, validate };
-        let config_map =
-            switcher.switch(new_object, &mut notes).map_err(error_about_workload(workload))?;
-        added_objects.extend(config_map);
-        if reason_to_skip_workload(&installation, workload, options).is_none() {
-            let driver_name = installation.driver_of(workload).name;
-            metrics_ports
-                .add_to_workload(new_object, driver_name, &mut notes)
-                .map_err(error_about_workload(workload))?;
-        }
-        notes_by_index.push((index, notes));
-    }
-
-    // The second pass adds the RBAC permissions, because they depend on the new containers.
-    let rbac_objects = index_lasting_objects(&new_objects);
-    let new_installation = Installation::new(&new_objects, None);
-    for (index, mut notes) in notes_by_index {
-        let workload = Workload::new(&new_objects[index]);
-        if reason_to_skip_workload(&new_installation, &workload, options).is_none() {
-            let driver = new_installation.driver_of(&workload);
-            let roles_and_bindings =
-                missing_roles_and_bindings(&rbac_objects, driver, &workload, options, &mut notes)
-                    .map_err(error_about_workload(&workload))?;
-            added_objects.extend(roles_and_bindings);
-        }
-        summary.workloads.push(WorkloadSummary { title: workload_title(&workload), notes });
-    }
-
-    match options.format {
-        Format::Manifests => documents.update(&new_objects, added_objects)?,
-        Format::Kustomize => {
-            let has_added_objects = !added_objects.is_empty();
-            let component =
-                kustomize::build_component(&old_objects, &new_objects, has_added_objects, options)?;
-            documents.replace_all(component, added_objects)?;
-        }
-    }
-    Ok(summary.lines())
+    result
 }
 
 /// Parses a value of `--sidecar-version`, such as `csi-provisioner=v5.2.0`.
@@ -188,6 +151,84 @@ pub fn sidecar_version(text: &str) -> Result<(Job, Version), String> {
 pub fn kube_version(text: &str) -> Result<Version, String> {
     let version = parse_release(text).filter(|(major, ..)| *major == 1);
     version.ok_or("expected a version such as 1.34".to_owned())
+}
+
+/// Replaces the sidecar containers, and returns the new version of each workload that changes.
+fn switch_containers(
+    objects: &[Value],
+    options: &Options,
+    validate: Validate<'_>,
+) -> io::Result<(ObjectVersions, Additions)> {
+    if !objects.iter().any(|object| object["kind"].is_string()) {
+        return Err(invalid_data("expected Kubernetes objects, got none"));
+    }
+    let installation = Installation::new(objects, None);
+    let general_notes = check_options(&installation, options).map_err(invalid_data)?;
+    let mut additions = Additions { general_notes, ..Additions::default() };
+    let mut new_versions = ObjectVersions::new();
+    let index_by_address: HashMap<_, usize> = objects.iter().map(ptr::from_ref).zip(0..).collect();
+    let mut metrics_ports = MetricsPorts::new(&installation, options.metrics_port);
+    for workload in &installation.workloads {
+        let index = index_by_address[&ptr::from_ref(workload.object)];
+        let mut new_object = workload.object.clone();
+        let mut notes = WorkloadNotes::default();
+        let switcher = PodSwitcher { installation: &installation, workload, options, validate };
+        let config_map =
+            switcher.switch(&mut new_object, &mut notes).map_err(error_about_workload(workload))?;
+        additions.objects.extend(config_map);
+        if reason_to_skip_workload(&installation, workload, options).is_none() {
+            let driver_name = installation.driver_of(workload).name;
+            metrics_ports
+                .add_to_workload(&mut new_object, driver_name, &mut notes)
+                .map_err(error_about_workload(workload))?;
+        }
+        if new_object != *workload.object {
+            new_versions.insert(index, PackedValue::new(&new_object));
+        }
+        additions.notes_by_index.push((index, notes));
+    }
+    Ok((new_versions, additions))
+}
+
+/// Adds the RBAC permissions that the new containers need, writes the text of the documents, and
+/// returns the lines of the summary. The documents already have the new workloads.
+fn add_permissions_and_write(
+    documents: &mut Documents,
+    old_versions: &ObjectVersions,
+    additions: Additions,
+    options: &Options,
+) -> io::Result<Vec<String>> {
+    let Additions { objects: mut added_objects, general_notes, notes_by_index } = additions;
+    let mut summary = Summary { general: general_notes, workloads: Vec::new() };
+    let objects = documents.objects();
+    let rbac_objects = index_lasting_objects(objects);
+    let installation = Installation::new(objects, None);
+    for (index, mut notes) in notes_by_index {
+        let workload = Workload::new(&objects[index]);
+        if reason_to_skip_workload(&installation, &workload, options).is_none() {
+            let driver = installation.driver_of(&workload);
+            let roles_and_bindings =
+                missing_roles_and_bindings(&rbac_objects, driver, &workload, options, &mut notes)
+                    .map_err(error_about_workload(&workload))?;
+            added_objects.extend(roles_and_bindings);
+        }
+        summary.workloads.push(WorkloadSummary { title: workload_title(&workload), notes });
+    }
+    // Writing can reuse this memory.
+    drop((installation, rbac_objects));
+
+    match options.format {
+        Format::Manifests => {
+            documents.update(old_versions.keys().copied().collect(), added_objects)?
+        }
+        Format::Kustomize => {
+            let has_added_objects = !added_objects.is_empty();
+            let component =
+                kustomize::build_component(old_versions, objects, has_added_objects, options)?;
+            documents.replace_all(component, added_objects)?;
+        }
+    }
+    Ok(summary.lines())
 }
 
 /// Parses a version such as `v5.2.0` or `5.2`. The patch number is optional, because no default of

@@ -166,7 +166,7 @@ impl<'a> Workload<'a> {
     /// no container mounts a token itself.
     pub fn lacks_token(&self, objects: &ObjectIndex<'_>) -> bool {
         let account = objects
-            .find("ServiceAccount", self.service_account(), None)
+            .find("ServiceAccount", self.service_account(), self.namespace)
             .find(|account| namespace(account) == self.namespace);
         let account_setting =
             account.and_then(|account| account["automountServiceAccountToken"].as_bool());

@@ -7,15 +7,32 @@
 
 mod editor;
 
-use std::fmt::Write;
 use std::io;
 
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::UnixStream;
 
 pub(crate) use editor::AuthorityEditor;
 
 use crate::Endpoint;
+
+/// The ASCII characters that grpc-go percent-encodes in the `:authority` header.
+const ENCODED_BY_GRPC_GO: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'%')
+    .add(b'/')
+    .add(b'<')
+    .add(b'>')
+    .add(b'?')
+    .add(b'\\')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
 
 /// The form of the HTTP/2 `:authority` header that a client sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,23 +56,9 @@ impl Authority {
         match self {
             Self::Localhost => "localhost".to_owned(),
             Self::Path => path,
-            Self::EncodedPath => percent_encode(&path),
+            Self::EncodedPath => utf8_percent_encode(&path, ENCODED_BY_GRPC_GO).to_string(),
         }
     }
-}
-
-/// Percent-encodes the value of an HTTP/2 `:authority` header in the same way as grpc-go.
-fn percent_encode(text: &str) -> String {
-    let mut encoded = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]@".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            // Writing to a string cannot fail.
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
 }
 
 /// Returns a string of `X`s that is as long as `authority`. The client's HTTP library accepts this

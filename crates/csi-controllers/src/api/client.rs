@@ -21,6 +21,7 @@ mod rate_limit;
 mod stream;
 mod tls;
 mod transport;
+mod yaml;
 
 use std::env;
 use std::sync::Arc;

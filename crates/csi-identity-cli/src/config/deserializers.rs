@@ -40,7 +40,7 @@ fn parse_scalar<T: DeserializeOwned, E: Error>(text: Option<&str>) -> Result<T, 
     let text = text.unwrap_or("null");
     let type_name = std::any::type_name::<T>();
     let expected = if type_name.contains("bool") { "true or false" } else { "a whole number" };
-    serde_saphyr::from_str(text)
+    csi_manifests::yaml::deserialize(text)
         .map_err(|_| E::custom(format!("expected {expected}, got {text:?}")))
 }
 

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context, anyhow};
-use csi_identity::{Check, read_limited};
-use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_saphyr::{NonFiniteFloatPolicy, UserMessageFormatter, options, render_options};
+use csi_identity::{Check, decode_text, read_limited};
+use csi_manifests::yaml::{self, YamlError};
+use serde::de::IgnoredAny;
+use serde_saphyr::{UserMessageFormatter, render_options};
 
 use super::{Settings, text_file};
 
@@ -36,25 +37,25 @@ impl ConfigFile {
     /// relative paths of CA files.
     pub(super) fn parse(path: &Path, bytes: Vec<u8>) -> anyhow::Result<Self> {
         let name = path.display().to_string();
-        let text = text_file::decode(bytes.clone()).with_context(|| name.clone())?;
+        let text = decode_text(&bytes).with_context(|| name.clone())?;
         let text = text_file::without_json_comments(text);
         let explain = |error| explain_yaml_error(&error, &name, &text);
 
         // A syntax error is ignored here, because parsing the settings reports the same error.
-        let keys: BTreeMap<String, IgnoredAny> = parse_or_default(&text);
+        let keys: BTreeMap<String, IgnoredAny> = yaml::deserialize(&text).unwrap_or_default();
         let keys: BTreeSet<_> = keys.into_keys().collect();
         let has_any_key = |wanted: &[&str]| wanted.iter().any(|key| keys.contains(*key));
         let may_be_response = !has_any_key(&["plugin_info", "checks"]);
         let mut settings = Settings::default();
         let mut is_response = true;
         if may_be_response && has_any_key(&["name", "vendor_version", "manifest"]) {
-            settings.plugin_info = serde_saphyr::from_str(&text).map_err(explain)?;
+            settings.plugin_info = yaml::deserialize(&text).map_err(explain)?;
         } else if may_be_response && has_any_key(&["capabilities"]) {
-            settings.plugin_capabilities = serde_saphyr::from_str(&text).map_err(explain)?;
+            settings.plugin_capabilities = yaml::deserialize(&text).map_err(explain)?;
         } else if may_be_response && has_any_key(&["ready"]) {
-            settings.probe = serde_saphyr::from_str(&text).map_err(explain)?;
+            settings.probe = yaml::deserialize(&text).map_err(explain)?;
         } else {
-            settings = serde_saphyr::from_str(&text).map_err(explain)?;
+            settings = yaml::deserialize(&text).map_err(explain)?;
             is_response = false;
         }
 
@@ -78,16 +79,13 @@ pub(super) fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
     read_limited(path, MAX_FILE_MIB).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Parses those parts of `text` that `T` has, or returns the default if `text` is invalid.
-pub(super) fn parse_or_default<T: DeserializeOwned + Default>(text: &str) -> T {
-    // An ignored value may be a commit hash that looks like a huge float, such as 1234e567.
-    let options = options! { non_finite_float_policy: NonFiniteFloatPolicy::AsString };
-    serde_saphyr::from_str_with_options(text, options).unwrap_or_default()
-}
-
 /// Turns a YAML error into a message for the user. If the text has a non-ASCII space, the message
 /// points to that space instead, because the parser would report a misleading position.
-fn explain_yaml_error(error: &serde_saphyr::Error, file_name: &str, text: &str) -> anyhow::Error {
+fn explain_yaml_error(error: &YamlError, file_name: &str, text: &str) -> anyhow::Error {
+    let error = match error {
+        YamlError::AboveLimit(limit) => return anyhow!("{file_name}: {limit}"),
+        YamlError::Invalid(error) => error,
+    };
     if let Some(message) = text_file::find_non_ascii_space(text) {
         return anyhow!("{file_name}: {message}");
     }

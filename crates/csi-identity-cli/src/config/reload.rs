@@ -59,7 +59,7 @@ impl FileVersion {
     pub(crate) fn settings(&self) -> Settings {
         match (&self.file, &self.content) {
             (Ok(file), _) => file.settings.clone(),
-            (Err(_), Ok(bytes)) => Settings::from_invalid_file(bytes.clone()),
+            (Err(_), Ok(bytes)) => Settings::from_invalid_file(bytes),
             (Err(_), Err(_)) => Settings::default(),
         }
     }

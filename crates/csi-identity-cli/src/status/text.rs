@@ -130,11 +130,11 @@ fn write_debug_command(
     driver: &Driver,
     kubectl_flags: &str,
 ) -> io::Result<()> {
-    let node = node_to_examine(driver).unwrap_or("NODE");
-    let name = &driver.name;
-    let image = driver.image.as_deref().filter(|image| is_shell_safe(image)).unwrap_or("IMAGE");
+    let node = shell_word(node_to_examine(driver).unwrap_or("NODE"));
+    let name = shell_word(&driver.name);
+    let image = shell_word(driver.image.as_deref().unwrap_or("IMAGE"));
     // Pod Security may refuse a privileged pod in any other namespace.
-    let namespace = driver.node_namespace.as_ref().filter(|name| is_shell_safe(name));
+    let namespace = driver.node_namespace.as_deref().map(shell_word);
     let namespace = namespace.map(|name| format!(" -n {name}")).unwrap_or_default();
     let command = format!(
         "kubectl{kubectl_flags} debug node/{node}{namespace} -it --profile=sysadmin \
@@ -142,12 +142,13 @@ fn write_debug_command(
     );
     let hint =
         if image == "IMAGE" { ", with your own build of the image csi-identity" } else { "" };
-    writeln!(out, "\nTo examine a node{hint}:\n  {}", printable(&command))
+    writeln!(out, "\nTo examine a node{hint}:\n  {command}")
 }
 
-/// Returns whether a name can be put into a shell command without quotes.
-fn is_shell_safe(name: &str) -> bool {
-    name.chars().all(|character| character.is_ascii_alphanumeric() || "._-/:@".contains(character))
+/// Escapes the control characters in a word of a shell command, and quotes the word if necessary.
+pub(super) fn shell_word(word: &str) -> String {
+    // Quoting fails only for a zero character, which `printable` has replaced.
+    shlex::try_quote(&printable(word)).unwrap_or_default().into_owned()
 }
 
 /// Chooses the node for the `kubectl debug` command that the report suggests: the node where the

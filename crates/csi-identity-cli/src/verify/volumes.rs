@@ -5,10 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csi_identity::{parse_duration, read_limited};
+use csi_identity::{parse_duration, read_text};
 use csi_testkit::verify::volumes::{Classes, Options};
-
-use crate::config::text_file::decode;
 
 /// The maximum size in MiB of each input file with StorageClasses, VolumeSnapshotClasses or
 /// secrets.
@@ -118,7 +116,7 @@ fn read_files(
     add: fn(&mut Classes, &str) -> io::Result<()>,
 ) -> anyhow::Result<()> {
     let mut read_file = |file: &PathBuf| -> anyhow::Result<()> {
-        let text = decode(read_limited(file, MAX_FILE_MIB)?)?;
+        let text = read_text(file, MAX_FILE_MIB)?;
         Ok(add(classes, &text)?)
     };
     for file in files {

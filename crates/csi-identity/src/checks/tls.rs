@@ -27,7 +27,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use self::key::PublicKey;
-use crate::read_limited;
+use crate::read_text;
 
 /// The maximum size of a CA file, in MiB.
 const MAX_CA_FILE_MIB: u32 = 16;
@@ -96,12 +96,13 @@ fn has_short_rsa_key(certificate: &CertificateDer<'_>) -> bool {
 
 /// Reads all certificates from a PEM file. Fails if the file contains no certificate.
 pub(super) fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
     let to_error =
         |reason: String| io::Error::other(format!("CA file {}: {reason}", file.display()));
-    let text = read_limited(file, MAX_CA_FILE_MIB).map_err(|error| to_error(error.to_string()))?;
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
-    let certificates = CertificateDer::pem_slice_iter(text)
+    let text = read_text(file, MAX_CA_FILE_MIB).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => to_error(format!("not in PEM format: {error}")),
+        _ => to_error(error.to_string()),
+    })?;
+    let certificates = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| to_error(error.to_string()))?;
     if certificates.is_empty() {

@@ -1,13 +1,15 @@
 //! Keeps the text of each YAML document, so that only changed documents are rewritten.
 
-use std::collections::HashMap;
-use std::{fmt, io};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::{fmt, io, mem};
 
 use serde_json::Value;
 
 use crate::objects::{
     self, entries, invalid_data, is_document_marker, kind_and_name, namespace, objects_in_document,
 };
+use crate::yaml::YamlReader;
+use crate::yaml::value::PackedValue;
 
 /// The YAML or JSON documents of one or more manifest files, in which the function `switch`
 /// replaces the sidecars.
@@ -15,16 +17,25 @@ use crate::objects::{
 /// `Display` writes all documents as one YAML file. An unchanged document keeps its exact text.
 #[derive(Default)]
 #[non_exhaustive]
-pub struct Documents(Vec<Document>);
+pub struct Documents {
+    documents: Vec<Document>,
+    /// The objects of all documents, with each List replaced by its items.
+    objects: Vec<Value>,
+    reader: YamlReader,
+}
 
-/// One YAML or JSON document, as text and as parsed values.
+/// Other versions of some objects in [`Documents`], by the index of the object.
+pub(super) type ObjectVersions = BTreeMap<usize, PackedValue>;
+
+/// One YAML or JSON document.
 struct Document {
     /// The text of the document, including the `---` that precedes it.
     text: String,
-    /// The parsed content of one YAML document's text, which is usually one value.
+    /// The parsed content of the text, with null in the place of each object. The objects are in
+    /// `Documents::objects`.
     ///
-    /// The list is empty for a CRD, which is not parsed, and for a text with only comments. It has
-    /// several values if YAML's end marker `...` separates them.
+    /// The list usually has one value. It is empty for a CRD, which is not parsed, and for a text
+    /// with only comments. It has several values if YAML's end marker `...` separates them.
     values: Vec<Value>,
 }
 
@@ -33,49 +44,57 @@ impl Documents {
     ///
     /// # Errors
     ///
-    /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization.
+    /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization. Also
+    /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
-        for (lines_before, text) in objects::split_documents(file) {
-            let values = if objects::is_crd(&text) {
-                Ok(Vec::new())
+        for (lines_before, text) in objects::split_documents(&self.reader.start_file(file)?) {
+            let values = if objects::is_crd(text) {
+                Vec::new()
             } else {
-                objects::parse_documents(&text, lines_before)
+                objects::parse_manifest(&mut self.reader, text, lines_before, None)?
             };
-            // This check comes before the syntax error, because its message is more helpful.
-            objects::reject_unrendered(&text, values.as_deref().ok())?;
-            self.0.push(Document { text, values: values? });
+            let mut document = Document { text: text.to_owned(), values };
+            self.objects.extend(document.places().map(Value::take));
+            self.documents.push(document);
         }
         Ok(())
     }
 
-    /// Returns a copy of each object in the documents, with each List replaced by its items.
-    pub(super) fn objects(&mut self) -> Vec<Value> {
-        self.0.iter_mut().flat_map(Document::objects_mut).map(|object| object.clone()).collect()
+    /// Returns the objects in the documents, with each List replaced by its items.
+    pub(super) fn objects(&self) -> &[Value] {
+        &self.objects
     }
 
-    /// Replaces the Kubernetes objects in the documents with `new_objects`, and appends
+    /// Swaps objects with their other versions. The text changes only in [`Self::update`].
+    pub(super) fn swap_objects(&mut self, versions: &mut ObjectVersions) {
+        for (index, version) in versions {
+            let replaced = mem::replace(&mut self.objects[*index], version.unpack());
+            *version = PackedValue::new(&replaced);
+        }
+    }
+
+    /// Rewrites the documents that contain the objects with these indexes, and appends
     /// `added_objects` as new documents.
     ///
-    /// `new_objects` has one value for each result of [`Self::objects`], in the same order. If the
-    /// documents already have an object with the kind and name of an added object, the two are
-    /// merged.
+    /// If the documents already have an object with the kind and name of an added object, the two
+    /// are merged.
     pub(super) fn update(
         &mut self,
-        new_objects: &[Value],
+        mut changed: BTreeSet<usize>,
         added_objects: Vec<Value>,
     ) -> io::Result<()> {
-        let mut remaining_objects = merge_added_objects(new_objects, added_objects).into_iter();
-        for document in &mut self.0 {
-            let mut has_changed = false;
-            for (old, new) in document.objects_mut().zip(&mut remaining_objects) {
-                has_changed |= *old != new;
-                *old = new;
+        let old_count = self.objects.len();
+        changed.extend(merge_added_objects(&mut self.objects, added_objects));
+        let new_objects = self.objects.split_off(old_count);
+        let mut start = 0;
+        for document in &mut self.documents {
+            let end = start + document.places().count();
+            if changed.range(start..end).next().is_some() {
+                document.rewrite_text(&mut self.objects[start..end])?;
             }
-            if has_changed {
-                document.rewrite_text()?;
-            }
+            start = end;
         }
-        self.append(remaining_objects)
+        self.append(new_objects)
     }
 
     /// Discards all documents, and stores `first_document` followed by one document per object.
@@ -84,16 +103,17 @@ impl Documents {
         first_document: String,
         objects: Vec<Value>,
     ) -> io::Result<()> {
-        self.0 = vec![Document { text: first_document, values: Vec::new() }];
+        self.documents = vec![Document { text: first_document, values: Vec::new() }];
+        self.objects.clear();
         self.append(objects)
     }
 
     /// Appends a new YAML document for each object.
-    fn append(&mut self, objects: impl IntoIterator<Item = Value>) -> io::Result<()> {
+    fn append(&mut self, objects: Vec<Value>) -> io::Result<()> {
         for object in objects {
-            let mut document = Document { text: "---\n".to_owned(), values: vec![object] };
-            document.rewrite_text()?;
-            self.0.push(document);
+            let text = format!("---\n{}", to_yaml(&object)?);
+            self.documents.push(Document { text, values: vec![Value::Null] });
+            self.objects.push(object);
         }
         Ok(())
     }
@@ -101,8 +121,8 @@ impl Documents {
 
 impl fmt::Display for Documents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, Document { text, .. }) in self.0.iter().enumerate() {
-            let is_last = index + 1 == self.0.len();
+        for (index, Document { text, .. }) in self.documents.iter().enumerate() {
+            let is_last = index + 1 == self.documents.len();
             // A first document in JSON needs a marker if more documents follow, because kubectl
             // reads the whole file as JSON if the file starts with a brace.
             let needs_marker = index > 0 || (!is_last && text.trim_start().starts_with('{'));
@@ -115,52 +135,75 @@ impl fmt::Display for Documents {
 }
 
 impl Document {
-    /// Returns the objects in the document, with each List replaced by its items.
-    fn objects_mut(&mut self) -> impl Iterator<Item = &mut Value> {
+    /// Returns the place of each object: the items of a List, or else the document itself.
+    fn places(&mut self) -> impl Iterator<Item = &mut Value> {
         self.values.iter_mut().flat_map(objects_in_document)
     }
 
-    /// Regenerates the text of the document from its values.
+    /// Regenerates the text of the document, which contains these objects.
     ///
     /// The comments above the first object stay, such as Helm's `# Source:`. Other comments are
     /// lost.
-    fn rewrite_text(&mut self) -> io::Result<()> {
+    fn rewrite_text(&mut self, objects: &mut [Value]) -> io::Result<()> {
         let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
-        let header: String = self.text.split_inclusive('\n').take_while(is_header).collect();
-        let yaml_texts: Vec<_> = self.values.iter().map(to_yaml).collect::<io::Result<_>>()?;
-        self.text = header + &yaml_texts.join("---\n");
-        Ok(())
+        self.text = self.text.split_inclusive('\n').take_while(is_header).collect();
+        self.swap_with_places(objects);
+        let result = self.values.iter().enumerate().try_for_each(|(index, value)| {
+            self.text += if index > 0 { "---\n" } else { "" };
+            write_yaml(&mut self.text, value)
+        });
+        self.swap_with_places(objects);
+        self.text.shrink_to_fit();
+        result
+    }
+
+    fn swap_with_places(&mut self, objects: &mut [Value]) {
+        self.places().zip(objects).for_each(|(place, object)| mem::swap(place, object));
     }
 }
 
 /// Serializes a value as YAML, without folding long strings.
 pub(super) fn to_yaml(value: &Value) -> io::Result<String> {
+    let mut text = String::new();
+    write_yaml(&mut text, value)?;
+    Ok(text)
+}
+
+/// Appends the result of [`to_yaml`] to a text.
+fn write_yaml(text: &mut String, value: &Value) -> io::Result<()> {
     let mut options = serde_saphyr::SerializerOptions::default();
     // Block scalars would fold long arguments into several lines.
     options.prefer_block_scalars = false;
-    serde_saphyr::to_string_with_options(value, options)
+    serde_saphyr::to_fmt_writer_with_options(text, value, options)
         .map_err(|error| invalid_data(format!("cannot write {}: {error}", kind_and_name(value))))
 }
 
-/// Returns the `objects`, followed by the added objects that do not exist yet.
+/// Appends the added objects that do not exist yet to `objects`, and returns the indexes of the
+/// existing objects that have changed.
 ///
 /// If an added object has the kind, name and namespace of an existing object, the two are merged:
 /// a ConfigMap gets the new data, and a role gets the rules that it lacks.
-fn merge_added_objects(objects: &[Value], added_objects: Vec<Value>) -> Vec<Value> {
+fn merge_added_objects(objects: &mut Vec<Value>, added_objects: Vec<Value>) -> Vec<usize> {
     let identity = |object: &Value| (kind_and_name(object), namespace(object).map(str::to_owned));
     let mut index_by_identity: HashMap<_, _> = objects.iter().map(identity).zip(0..).collect();
-    let mut merged = objects.to_vec();
+    let mut changed = Vec::new();
     for added in added_objects {
-        let index = *index_by_identity.entry(identity(&added)).or_insert(merged.len());
-        match merged.get_mut(index) {
-            None => merged.push(added),
-            Some(existing) if existing["kind"] == "ConfigMap" => {
-                existing["data"] = added["data"].clone();
-            }
-            Some(existing) => add_missing_rules(existing, &added),
+        let index = *index_by_identity.entry(identity(&added)).or_insert(objects.len());
+        let Some(existing) = objects.get_mut(index) else {
+            objects.push(added);
+            continue;
+        };
+        let old = existing.clone();
+        if existing["kind"] == "ConfigMap" {
+            existing["data"] = added["data"].clone();
+        } else {
+            add_missing_rules(existing, &added);
+        }
+        if *existing != old {
+            changed.push(index);
         }
     }
-    merged
+    changed
 }
 
 /// Appends to an existing RBAC role each rule of `new_role` that the existing role lacks.

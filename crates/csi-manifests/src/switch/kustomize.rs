@@ -19,9 +19,10 @@ use serde_json::{Map, Value, json};
 
 use self::assumptions::{role_tests, workload_tests};
 use super::Options;
-use super::documents::to_yaml;
+use super::documents::{ObjectVersions, to_yaml};
 use super::permissions::index_lasting_objects;
-use crate::objects::{entries, name, namespace};
+use crate::index::ObjectIndex;
+use crate::objects::{entries, name, namespace, text};
 use crate::rbac::AccountPermissions;
 use crate::workload::Workload;
 
@@ -38,10 +39,11 @@ const RESOURCES_SECTION: &str = "\
 resources: [added.yaml]
 ";
 
-/// Returns the YAML of a kustomize Component whose patches turn `old_objects` into `new_objects`.
+/// Returns the YAML of a kustomize Component whose patches turn the old versions of the changed
+/// workloads into their versions in `objects`.
 pub(super) fn build_component(
-    old_objects: &[Value],
-    new_objects: &[Value],
+    old_versions: &ObjectVersions,
+    objects: &[Value],
     has_added_objects: bool,
     options: &Options,
 ) -> io::Result<String> {
@@ -50,17 +52,17 @@ pub(super) fn build_component(
         "# If this patch fails, pipe the unpatched manifests into this command again:\n# {}",
         command_line(options)
     );
+    let all_objects = ObjectIndex::new(objects, |_| true);
     let test_entry = |object: &Value, tests: String| {
-        let target = patch_target(object, old_objects);
+        let target = patch_target(object, &all_objects);
         format!("  - target: {target}\n    {}", patch_field(&format!("{comment}\n{tests}")))
     };
-    let rbac_objects = index_lasting_objects(old_objects);
+    let rbac_objects = index_lasting_objects(objects);
     let mut patches = String::new();
     let mut role_entries = BTreeSet::new();
-    for (old, new) in old_objects.iter().zip(new_objects) {
-        if old == new {
-            continue;
-        }
+    for (index, old_version) in old_versions {
+        let old = &old_version.unpack();
+        let new = &objects[*index];
         patches += &test_entry(old, workload_tests(old, new));
         patches += &format!("  - {}", patch_field(&to_yaml(&strategic_merge_patch(old, new))?));
 
@@ -100,44 +102,41 @@ fn command_line(options: &Options) -> String {
         metrics_port,
         format: _,
     } = options;
-    let mut flags = vec![format!("--image={image}")];
-    flags.extend(namespace.iter().map(|namespace| format!("--namespace={namespace}")));
+    let mut flags = vec![format!("--image={}", shell_word(image))];
+    flags.extend(namespace.iter().map(|name| format!("--namespace={}", shell_word(name))));
     if *nodes {
         flags.push("--nodes".to_owned());
     }
     if let Some(config) = config {
-        flags.push(format!("--config={}", config.path.as_deref().unwrap_or("config.yaml")));
+        flags.push(format!(
+            "--config={}",
+            shell_word(config.path.as_deref().unwrap_or("config.yaml"))
+        ));
     }
     for (job, (major, minor, patch)) in versions {
         flags.push(format!("--sidecar-version={}=v{major}.{minor}.{patch}", job.binary()));
     }
-    flags.extend(keep.iter().map(|name| format!("--keep={name}")));
+    flags.extend(keep.iter().map(|name| format!("--keep={}", shell_word(name))));
     flags.extend(kube_version.map(|(major, minor, _)| format!("--kube-version={major}.{minor}")));
     flags.extend(metrics_port.map(|port| format!("--metrics-port={port}")));
-    let flags: Vec<_> = flags.iter().map(|flag| quote_for_shell(flag)).collect();
     format!("csi-identity switch --format=kustomize {}", flags.join(" "))
 }
 
 /// Quotes a word if a shell needs that. Control characters are replaced, because a line break would
 /// end the comment that contains the word.
-fn quote_for_shell(word: &str) -> String {
-    if word.chars().all(|character| character.is_alphanumeric() || "-_=./:@".contains(character)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace(char::is_control, "?").replace('\'', r"'\''"))
+fn shell_word(word: &str) -> String {
+    // Quoting fails only for a zero character, which is a control character.
+    shlex::try_quote(&word.replace(char::is_control, "?")).unwrap_or_default().into_owned()
 }
 
 /// Returns the `target` with which a kustomize patch selects an object, as YAML on one line.
 ///
 /// The target has a namespace only if another object has the same kind and name.
-fn patch_target(object: &Value, all_objects: &[Value]) -> String {
+fn patch_target(object: &Value, all_objects: &ObjectIndex<'_>) -> String {
     // kustomize reads the name as a regular expression, so each dot is escaped.
     let name_pattern = json!(name(object).replace('.', "[.]"));
     let mut fields = format!("kind: {}, name: {name_pattern}", object["kind"]);
-    let objects_with_name = all_objects
-        .iter()
-        .filter(|other| other["kind"] == object["kind"] && name(other) == name(object));
-    let is_ambiguous = objects_with_name.count() > 1;
+    let is_ambiguous = all_objects.find(text(&object["kind"]), name(object), None).nth(1).is_some();
     if is_ambiguous && let Some(namespace) = namespace(object) {
         fields += &format!(", namespace: {}", json!(namespace));
     }

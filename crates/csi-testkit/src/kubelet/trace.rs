@@ -3,6 +3,8 @@
 
 use std::fmt::Write;
 
+use csi_identity::printable;
+
 use super::event::EventDescription;
 use super::{Event, EventKind};
 
@@ -33,7 +35,17 @@ pub fn trace(events: &[Event]) -> String {
     page + "```\n"
 }
 
-/// Escapes a message for Mermaid, where `;` ends a text and `#` starts an entity.
+/// Escapes a message, so that it stays one line of plain text in Markdown and in Mermaid.
 fn escape(text: &str) -> String {
-    text.replace(['\n', ';'], ",").replace('#', "#35;")
+    let mut escaped = String::new();
+    for character in printable(&text.replace('\n', ",")).chars() {
+        match character {
+            // A semicolon would end the text.
+            ';' => escaped.push(','),
+            // These characters would start an entity, HTML, a directive, a formula or code.
+            '#' | '&' | '<' | '%' | '$' | '`' => escaped += &format!("#{};", u32::from(character)),
+            _ => escaped.push(character),
+        }
+    }
+    escaped
 }

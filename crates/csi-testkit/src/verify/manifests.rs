@@ -20,6 +20,7 @@
 //! ```
 
 mod findings;
+mod kinds;
 mod rules;
 mod running_driver;
 
@@ -28,9 +29,10 @@ use std::{fmt, io};
 
 use csi_manifests::input::ManifestFiles;
 use csi_manifests::installation::{ArgumentValidator, Installation};
-use csi_manifests::objects::invalid_data;
+use csi_manifests::objects::{invalid_data, kind_and_name};
 
 use self::findings::RuleFindings;
+use self::kinds::{UnknownKind, unknown_kind};
 use super::{Notes, Profile, Report, Rule};
 use crate::Observation;
 
@@ -71,7 +73,8 @@ impl Manifests {
     ///
     /// # Errors
     ///
-    /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered.
+    /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered. Also
+    /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, text: &str) -> io::Result<()> {
         self.add(None, text)
     }
@@ -141,7 +144,7 @@ pub fn check_with_notes(
     if !installation.has_driver_pod() {
         return Err(no_driver_pod_error(input));
     }
-    let mut locate = input.locator();
+    let locate = input.locator();
     let mut notes = Notes::default();
     let mut rows = Vec::new();
     for check in rules::all() {
@@ -152,7 +155,7 @@ pub fn check_with_notes(
         let mut findings = RuleFindings::default();
         (check.test)(&installation, &mut findings);
         let accepted = accepted_cases(&options.skip, rule);
-        rows.push(findings.into_row(rule, &accepted, &mut locate, &mut notes));
+        rows.push(findings.into_row(rule, &accepted, &locate, &mut notes));
     }
     let took = manifests.took + started.elapsed();
     Ok((Report { plugin: installation.title(), rows, strict: false, took }, notes))
@@ -171,10 +174,16 @@ fn accepted_cases<'a>(skip: &'a [String], rule: &Rule) -> Vec<&'a str> {
 /// Returns the error for manifests without a pod of a CSI driver, with a hint about the likely
 /// cause.
 fn no_driver_pod_error(input: &ManifestFiles) -> io::Error {
-    let hint = match input.ignored_yaml.iter().find(|ignored| !ignored.is_override) {
-        Some(ignored) => format!("at {}, {}", ignored.location, ignored.message),
-        None => "pass subdirectories too, or the output of `kubectl get -o yaml` if an operator \
-                 creates the pods"
+    let ignored_yaml = input.ignored_yaml.iter().find(|ignored| !ignored.is_override);
+    let misspelling = input.objects.iter().find_map(|object| match unknown_kind(object)? {
+        UnknownKind::Misspelled(kind) => Some(format!("{} may mean {kind}", kind_and_name(object))),
+        UnknownKind::Unlisted => None,
+    });
+    let hint = match (ignored_yaml, misspelling) {
+        (Some(ignored), _) => format!("at {}, {}", ignored.location, ignored.message),
+        (None, Some(misspelling)) => misspelling,
+        (None, None) => "pass subdirectories too, or the output of `kubectl get -o yaml` if an \
+                         operator creates the pods"
             .to_owned(),
     };
     invalid_data(format!(

@@ -1,5 +1,7 @@
 //! Tests references to missing objects, and YAML that is lost before it reaches the cluster.
 
+use csi_testkit::verify::manifests::{Manifests, Options, check};
+
 use super::Edit::{self, AddObject, Replace};
 use super::expect_findings;
 
@@ -221,4 +223,45 @@ fn verify_manifests_reports_an_object_whose_api_version_never_existed_in_kuberne
             (&[Replace("apps/v1\nkind: Daemon", "apps.kruise.io/v1alpha1\nkind: Daemon")], ""),
         ],
     );
+}
+
+#[test]
+fn verify_manifests_reports_a_misspelled_kind_of_a_built_in_api_group() {
+    expect_findings(
+        None,
+        &[
+            (&[Replace("kind: DaemonSet", "kind: Daemonset")], "362 Daemonset/node/kind"),
+            (&[Replace("kind: DaemonSet", "kind: DeamonSets")], "362 DeamonSets/node/kind"),
+            (
+                &[Replace("kind: StorageClass", "kind: storage-class")],
+                "362 storage-class/fast/kind",
+            ),
+            (&[Replace("SnapshotClass", "SnapShotClass")], "362 VolumeSnapShotClass/daily/kind"),
+            (&[AddObject("{kind: Servce, metadata: {name: a}}")], "362 Servce/a/kind"),
+            (&[AddObject("{kind: list, metadata: {name: a}, items: []}")], "362 list/a/kind"),
+        ],
+    );
+    let mut manifests = Manifests::default();
+    manifests.read("{apiVersion: apps/v1, kind: Daemonset, metadata: {name: node}}").unwrap();
+    let error = check(&manifests, None, &Options::default()).unwrap_err().to_string();
+    assert!(error.ends_with("Daemonset/node may mean DaemonSet"), "{error}");
+}
+
+#[test]
+fn verify_manifests_accepts_custom_resources_and_unchecked_removed_or_newer_kinds() {
+    for (api_version, kind) in [
+        ("apps.kruise.io/v1alpha1", "Daemonset"),
+        ("gateway.networking.k8s.io/v1", "Gateway"),
+        ("batch/v1", "CronJob"),
+        ("policy/v1beta1", "PodSecurityPolicy"),
+        ("v1", "PodList"),
+    ] {
+        let text =
+            format!("{}---\n{{apiVersion: {api_version}, kind: {kind}}}", super::GOOD_MANIFESTS);
+        let report = super::check_text(&text, None);
+        let row = report.rows.iter().find(|row| row.rule.id == "CSI-ID-362").unwrap();
+        assert!(row.result.is_ok(), "{kind}: {report}");
+    }
+    let newer = AddObject("{kind: PodCheckpoint, metadata: {name: a}}");
+    super::expect_not_tested(&[newer], "CSI-ID-362", "PodCheckpoint is wrong, or newer");
 }

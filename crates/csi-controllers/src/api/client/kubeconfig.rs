@@ -10,10 +10,10 @@
 mod file_format;
 
 use std::env;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use csi_identity::read_limited;
+use csi_identity::read_text;
 use http::Uri;
 use kube::Config;
 use kube::config::Cluster;
@@ -73,7 +73,7 @@ fn read_and_merge_kubeconfigs(
     for file in files {
         let failed =
             |cause| ConnectError(format!("cannot read kubeconfig {}: {cause}", file.display()));
-        let text = match read_unicode_file(file) {
+        let text = match read_text(file, MAX_CONFIG_FILE_MIB) {
             Ok(text) => text,
             Err(error) if may_be_missing && error.kind() == ErrorKind::NotFound => continue,
             Err(error) => return Err(failed(error.to_string())),
@@ -85,21 +85,6 @@ fn read_and_merge_kubeconfigs(
         }
     }
     Ok(merged)
-}
-
-/// Reads a text file in UTF-8, or in UTF-16 with a byte-order mark, which PowerShell writes.
-fn read_unicode_file(file: &Path) -> io::Result<String> {
-    let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        let (pairs, _) = bytes.as_chunks();
-        let code_units = pairs.iter().copied().map(to_code_unit);
-        char::decode_utf16(code_units).collect::<Result<_, _>>().ok()
-    };
-    let text = match read_limited(file, MAX_CONFIG_FILE_MIB)?.as_slice() {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => str::from_utf8(rest).ok().map(str::to_owned),
-    };
-    text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "expected UTF-8 or UTF-16"))
 }
 
 /// Resolves the relative file paths in a kubeconfig against `directory`, which contains the

@@ -153,7 +153,7 @@ impl RuleFindings {
         mut self,
         rule: &'static Rule,
         accepted: &[&str],
-        mut locate: impl FnMut(&[*const Value], bool) -> Option<Location>,
+        locate: impl Fn(&[*const Value], bool) -> Option<Location>,
         notes: &mut Notes,
     ) -> Row {
         let mut unused = accepted.to_vec();

@@ -19,6 +19,7 @@ use serde_json::Value;
 use self::key_value_files::{KeyValueFile, StringMap};
 pub(super) use self::settings::RequestSettings;
 use csi_manifests::objects::{self, invalid_data};
+use csi_manifests::yaml::YamlReader;
 
 /// The parameters and secrets that the driver gets for volumes and snapshots. The default value has
 /// none.
@@ -38,6 +39,7 @@ pub struct Classes {
     snapshot_parameters: Option<StringMap>,
     /// The names of the classes that the user has selected.
     chosen_names: Vec<String>,
+    reader: YamlReader,
 }
 
 /// A Kubernetes Secret, or a file of plain keys and values that the user has given as secrets.
@@ -126,11 +128,11 @@ impl Classes {
     /// Detects the format of a file, and adds its content. `purpose` says what plain keys and
     /// values mean.
     fn read_as(&mut self, text: &str, purpose: FilePurpose) -> io::Result<()> {
-        let text = text.trim_start_matches('\u{feff}');
+        let text = &self.reader.start_file(text)?;
         if let Some(values) = key_value_files::read_assignments(text)? {
             return self.add_values(values, purpose);
         }
-        let documents = objects::parse_objects(text)?;
+        let documents = objects::parse_objects(&mut self.reader, text)?;
         match key_value_files::read_map(text, &documents)? {
             Some(KeyValueFile::Values(values)) => self.add_values(values, purpose),
             Some(KeyValueFile::ByRpc(_)) if !self.secrets_by_rpc.is_empty() => {

@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind, IsTerminal};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use csi_identity::decode_text;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::config::{ExecConfig, ExecInteractiveMode};
@@ -19,6 +20,7 @@ use tokio::time::timeout;
 use super::MAX_CONFIG_FILE_MIB;
 use super::terminal::EchoGuard;
 use crate::api::client::error::ConnectError;
+use crate::api::client::yaml;
 
 /// The credentials that a kubeconfig's login plugin (`exec`) prints, in the `status` of an
 /// ExecCredential.
@@ -42,7 +44,8 @@ impl ExecCredentialStatus {
     /// `None` if the output is invalid.
     fn parse(output: &[u8]) -> Option<Self> {
         let json = serde_json::from_slice::<Value>(output);
-        let mut credential = json.ok().or_else(|| serde_saphyr::from_slice(output).ok())?;
+        let as_yaml = || yaml::parse_documents(&decode_text(output).ok()?).ok()?.into_iter().next();
+        let mut credential = json.ok().or_else(as_yaml)?;
         serde_json::from_value(credential.get_mut("status")?.take()).ok()
     }
 }

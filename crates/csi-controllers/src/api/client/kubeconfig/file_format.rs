@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_saphyr::{DuplicateKeyPolicy, Options};
+
+use crate::api::client::yaml;
 
 /// The content of one or more kubeconfigs. Of several entries with one name, the first counts.
 #[derive(Default, Deserialize)]
@@ -113,18 +114,7 @@ type TextMap = OrDefault<BTreeMap<String, Text>>;
 impl Kubeconfig {
     /// Parses the YAML documents of a file. The error quotes nothing, because the file has secrets.
     pub(super) fn parse(text: &str) -> Result<Vec<Self>, String> {
-        let mut options = Options::default();
-        options.duplicate_keys = DuplicateKeyPolicy::LastWins;
-        if let Some(budget) = &mut options.budget {
-            // Hundreds of entries can share one anchor. The limits on the total size still apply.
-            budget.enforce_alias_anchor_ratio = false;
-        }
-        serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
-            match error.location() {
-                Some(location) => format!("invalid YAML or value in line {}", location.line()),
-                None => "invalid YAML or value".to_owned(),
-            }
-        })
+        yaml::parse_documents(text)
     }
 
     /// Adds a kubeconfig with a lower precedence.

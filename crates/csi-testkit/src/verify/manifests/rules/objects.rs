@@ -6,19 +6,11 @@ use serde_json::Value;
 use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::{Advice, Must};
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
+use crate::verify::manifests::kinds::{KINDS_BY_API_VERSION, UnknownKind, unknown_kind};
 use crate::verify::rules::checks;
 use csi_manifests::installation::Installation;
 use csi_manifests::objects::{entries, kind_and_name, text};
 use csi_manifests::workload::Workload;
-
-/// The current `apiVersion` of each kind that the rules read.
-const KINDS_BY_API_VERSION: [(&str, &[&str]); 5] = [
-    ("v1", &["ServiceAccount", "ConfigMap", "Secret"]),
-    ("apps/v1", &["DaemonSet", "Deployment", "StatefulSet"]),
-    ("rbac.authorization.k8s.io/v1", &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"]),
-    ("storage.k8s.io/v1", &["CSIDriver", "StorageClass"]),
-    ("snapshot.storage.k8s.io/v1", &["VolumeSnapshotClass"]),
-];
 
 /// The fields that templates often insert with the wrong indentation, grouped by the parent that
 /// they belong in.
@@ -81,13 +73,14 @@ pub(super) static RULES: &[ManifestCheck] = checks![
     },
     Rule {
         id: "CSI-ID-362",
-        title: "Each object has an apiVersion that exists for its kind",
+        title: "Each object has a kind and an apiVersion that exist",
         severity: Must,
         source: "Kubernetes API",
         reason: "The API server rejects the object.",
-        fix: "Correct the apiVersion.",
+        fix: "Correct the kind or the apiVersion.",
         test: |installation, findings| {
             for object in installation.objects.all {
+                check_kind(object, findings);
                 check_api_version(object, findings);
             }
         },
@@ -163,6 +156,31 @@ fn check_keys_are_indented(object: &Value, findings: &mut RuleFindings) {
                 FindingCase::for_object(object).with_suffix(field).located_at(value),
                 message,
             );
+        }
+    }
+}
+
+/// Reports an object of a built-in API group whose kind is misspelled. No other rule checks such an
+/// object.
+fn check_kind(object: &Value, findings: &mut RuleFindings) {
+    let kind = text(&object["kind"]);
+    match unknown_kind(object) {
+        None => {}
+        Some(UnknownKind::Misspelled(real_kind)) => {
+            let case =
+                FindingCase::for_object(object).with_suffix("kind").located_at(&object["kind"]);
+            findings.fail(
+                case.with_fix("The most similar kind is:", format!("kind: {real_kind}")),
+                format!(
+                    "Kubernetes has no kind {kind}, so {} is not checked",
+                    kind_and_name(object)
+                ),
+            );
+        }
+        Some(UnknownKind::Unlisted) => {
+            findings.not_tested(format!(
+                "the kind {kind} is wrong, or newer than this version of csi-identity"
+            ));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Rules about whether the objects that pods and bindings refer to by name exist.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::ptr;
 
 use serde_json::Value;
@@ -10,7 +10,7 @@ use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
 use csi_manifests::command_line::Setting;
-use csi_manifests::index::namespaces_may_match;
+use csi_manifests::index::NamespaceTable;
 use csi_manifests::installation::Installation;
 use csi_manifests::objects::{entries, is_exported, kind_and_name, name, namespace, text};
 use csi_manifests::rbac::{AccountPermissions, is_built_in_role};
@@ -67,6 +67,10 @@ enum MissingTarget<'a> {
     Unproven,
 }
 
+/// The objects that nothing refers to, by kind and name. Each object is also listed with the name
+/// `None`, which finds all objects of a kind.
+type UnusedObjects<'a> = NamespaceTable<'a, (&'a str, Option<&'a str>), &'a Value>;
+
 /// Reports references to objects that are not in the manifests. If `wants_certain` is true, this
 /// reports only the references that surely break something. If it is false, this reports the other
 /// references, whose object may be created elsewhere.
@@ -97,6 +101,10 @@ fn report_broken_references(
     let mut unused: Vec<_> = unused
         .filter(|object| !used.contains(&ptr::from_ref(*object)) && !is_exported(object))
         .collect();
+    let unused_table = UnusedObjects::new(Vec::from_iter(unused.iter().flat_map(|object| {
+        let kind = text(&object["kind"]);
+        [Some(name(object)), None].map(|name| ((kind, name), namespace(object), *object))
+    })));
     let referrers = driver_object_addresses(installation);
     let mut explained = HashSet::new();
     for reference in &references {
@@ -116,7 +124,7 @@ fn report_broken_references(
             "{} refers to the {kind} {wanted}, which is not in the manifests",
             kind_and_name(from)
         );
-        let is_certain = match explain_missing_target(installation, reference, &unused) {
+        let is_certain = match explain_missing_target(installation, reference, &unused_table) {
             // CSI-ID-301 reports the effect of a missing role.
             MissingTarget::NotInCluster => !kind.ends_with("Role"),
             MissingTarget::Replaced(object) => {
@@ -127,7 +135,9 @@ fn report_broken_references(
                 // Classes and drivers use Secrets too, so a Secret may only seem unused.
                 kind != "Secret"
             }
-            MissingTarget::Unproven if is_expected_in_input(installation, kind, &unused) => false,
+            MissingTarget::Unproven if is_expected_in_input(installation, kind, &unused_table) => {
+                false
+            }
             MissingTarget::Unproven => continue,
         };
         if is_certain == wants_certain {
@@ -177,22 +187,25 @@ fn check_key_exists(case: FindingCase, target: &Value, key: &Value, findings: &m
 fn explain_missing_target<'a>(
     installation: &Installation<'_>,
     missing: &ObjectReference<'_>,
-    unused: &[&'a Value],
+    unused: &UnusedObjects<'a>,
 ) -> MissingTarget<'a> {
     if is_exported(missing.from) && installation.objects.has_exported(missing.kind) {
         return MissingTarget::NotInCluster;
     }
-    let replacement =
-        unused.iter().find(|object| is_meant_to_replace(installation, missing, object));
-    replacement.map_or(MissingTarget::Unproven, |object| MissingTarget::Replaced(object))
+    let replacement = find_intended_target(installation, missing, unused);
+    replacement.map_or(MissingTarget::Unproven, MissingTarget::Replaced)
 }
 
 /// Whether the manifests should contain every object of this kind that they refer to. That is
 /// assumed if they contain at least one object of the kind. For ConfigMaps and Secrets, which users
 /// often create themselves, that object must be one that nothing refers to (in `unused`).
-fn is_expected_in_input(installation: &Installation<'_>, kind: &str, unused: &[&Value]) -> bool {
+fn is_expected_in_input(
+    installation: &Installation<'_>,
+    kind: &str,
+    unused: &UnusedObjects<'_>,
+) -> bool {
     match kind {
-        "ConfigMap" | "Secret" => unused.iter().any(|object| object["kind"] == kind),
+        "ConfigMap" | "Secret" => unused.get((kind, None), None).next().is_some(),
         _ => installation.objects.has_kind(kind),
     }
 }
@@ -241,32 +254,27 @@ fn collect_references<'a>(
     }
 }
 
-/// Whether an unused object was probably meant as the target of a broken reference. That is assumed
-/// in two cases:
+/// Returns an unused object that was probably meant as the target of a broken reference. That is
+/// assumed in two cases:
 ///
 /// - The object has the right name, but another namespace or the other kind of role.
 /// - The object is a service account that no pod uses, while the pod's own account has no bindings.
-fn is_meant_to_replace(
+fn find_intended_target<'a>(
     installation: &Installation<'_>,
     missing: &ObjectReference<'_>,
-    unused: &Value,
-) -> bool {
+    unused: &UnusedObjects<'a>,
+) -> Option<&'a Value> {
     let wanted = text(missing.name);
-    let is_same_kind = unused["kind"] == missing.kind;
-    if name(unused) == wanted {
-        return is_same_kind
-            || (missing.kind.ends_with("Role") && text(&unused["kind"]).ends_with("Role"));
+    let kinds: &[_] =
+        if missing.kind.ends_with("Role") { &["ClusterRole", "Role"] } else { &[missing.kind] };
+    let with_name = kinds.iter().find_map(|kind| unused.get((kind, Some(wanted)), None).next());
+    if with_name.is_some() || missing.kind != "ServiceAccount" {
+        return with_name.copied();
     }
+    let other_account = unused.get((missing.kind, None), missing.namespace).next()?;
     // A chart that is told to use an existing account binds that account.
-    let is_bound = |account| {
-        !AccountPermissions::new(&installation.objects, account, missing.namespace)
-            .bindings
-            .is_empty()
-    };
-    is_same_kind
-        && missing.kind == "ServiceAccount"
-        && namespaces_may_match(namespace(unused), missing.namespace)
-        && !is_bound(wanted)
+    let is_bound = !installation.objects.bindings_for(wanted, missing.namespace).is_empty();
+    if is_bound { None } else { Some(other_account) }
 }
 
 /// Reports the roles that no binding refers to. Charts also offer ClusterRoles to their users, so
@@ -303,21 +311,22 @@ fn report_unbound_roles(
 /// Reports a binding whose subject is a missing service account that differs from a pod's account
 /// only in its name, or only in its namespace.
 fn check_binding_subjects(installation: &Installation<'_>, findings: &mut RuleFindings) {
-    let mut pod_namespaces = HashMap::<_, Vec<_>>::new();
-    for workload in installation.deployed_workloads() {
-        pod_namespaces.entry(workload.service_account()).or_default().push(workload.namespace);
-    }
-    let namespaces: HashSet<_> = pod_namespaces.values().flatten().collect();
+    let pods = installation.deployed_workloads();
+    let pod_accounts = NamespaceTable::new(
+        pods.map(|workload| (workload.service_account(), workload.namespace, ())).collect(),
+    );
+    let namespaces: HashSet<_> =
+        installation.deployed_workloads().map(|workload| workload.namespace).collect();
     for binding in installation.objects.bindings().filter(|binding| !is_exported(binding)) {
         let [subject] = entries(&binding["subjects"]) else { continue };
         let account = text(&subject["name"]);
         let given_namespace = subject["namespace"].as_str().filter(|given| !given.is_empty());
         let subject_namespace = given_namespace.or(namespace(binding));
-        let is_near_miss = match pod_namespaces.get(account) {
-            Some(pod_namespaces) => !pod_namespaces
-                .iter()
-                .any(|pod_namespace| namespaces_may_match(*pod_namespace, subject_namespace)),
-            None => namespaces.contains(&subject_namespace) && account != "default",
+        let is_used_in = |namespace| pod_accounts.get(account, namespace).next().is_some();
+        let is_near_miss = if is_used_in(None) {
+            !is_used_in(subject_namespace)
+        } else {
+            namespaces.contains(&subject_namespace) && account != "default"
         };
         let is_missing = installation.objects.has_kind("ServiceAccount")
             && installation

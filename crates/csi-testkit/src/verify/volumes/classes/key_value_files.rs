@@ -7,6 +7,7 @@ use std::io;
 use serde_json::Value;
 
 use csi_manifests::objects::invalid_data;
+use csi_manifests::yaml;
 
 /// The keys and values of parameters or of a secret.
 pub(super) type StringMap = HashMap<String, String>;
@@ -106,7 +107,7 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Key
             )));
         }
         return Ok(Some(KeyValueFile::Values(with_empty_defaults(
-            serde_saphyr::from_str(text).map_err(unreadable)?,
+            yaml::deserialize(text).map_err(unreadable)?,
         ))));
     }
     if let Some(key) = map.keys().find(|key| !is_for_rpc(key)) {
@@ -114,7 +115,7 @@ pub(super) fn read_map(text: &str, documents: &[Value]) -> io::Result<Option<Key
             "expected the keys of csi-sanity's secrets, such as CreateVolumeSecret, got {key:?}"
         )));
     }
-    let by_key: BTreeMap<String, Option<_>> = serde_saphyr::from_str(text).map_err(unreadable)?;
+    let by_key: BTreeMap<String, Option<_>> = yaml::deserialize(text).map_err(unreadable)?;
     let secrets_by_rpc = by_key.into_iter().map(|(key, values)| {
         (key.trim_end_matches("Secret").to_owned(), with_empty_defaults(values.unwrap_or_default()))
     });

@@ -4,9 +4,13 @@ use std::cmp::Reverse;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 const HIDDEN: &str = "***";
+/// The ASCII characters that are percent-encoded in a part of a URL.
+const ENCODED_IN_URLS: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Returns the text with the values of these secrets replaced by `***`.
 ///
@@ -82,13 +86,7 @@ fn encodings(secret: &str) -> [String; 6] {
     let json = Value::from(secret).to_string();
     let json = json[1..json.len() - 1].to_owned();
     let go_json = json.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e");
-    let in_url = secret.bytes().map(|byte| {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            char::from(byte).to_string()
-        } else {
-            format!("%{byte:02X}")
-        }
-    });
+    let in_url = utf8_percent_encode(secret, ENCODED_IN_URLS).to_string();
     let debug = secret.escape_debug().to_string();
-    [secret.to_owned(), debug, json, go_json, in_url.collect(), BASE64_STANDARD.encode(secret)]
+    [secret.to_owned(), debug, json, go_json, in_url, BASE64_STANDARD.encode(secret)]
 }

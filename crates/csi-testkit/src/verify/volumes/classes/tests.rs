@@ -1,5 +1,8 @@
 //! Tests how files with classes, parameters and secrets are read, and how secrets are hidden.
 
+#[path = "../../../../tests/manifests/noise.rs"]
+mod noise;
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
@@ -288,5 +291,29 @@ proptest! {
         classes.read(&json!({"password": value}).to_string()).unwrap();
         let hidden = classes.hide_secrets(&format!("\u{e4}{before}{value}{after}\u{e4}"));
         prop_assert!(!hidden.contains(&format!("{before}{value}{after}")), "{hidden}");
+    }
+}
+
+#[test]
+fn noise_in_files_of_classes_parameters_and_secrets_does_not_change_the_settings() {
+    use noise::{with_line_noise, with_yaml_noise};
+
+    let meaning = |class: &str, secrets: &str| {
+        let mut classes = Classes::default();
+        classes.read_parameters(class).unwrap();
+        classes.read(secrets).unwrap();
+        (classes.objects, classes.parameters, classes.secrets, classes.secrets_by_rpc)
+    };
+    let parameters = "mode: 0640\ncommit: 1234e567\npool:\n  fast";
+    let sanity_secrets = "CreateVolumeSecret:\n  key: 1.10\nNodeStageVolumeSecret:\n  key: two";
+    let assignments = "user=admin\nkey=a: b";
+    for seed in 0..30 {
+        let random = &mut fastrand::Rng::with_seed(seed);
+        for (class, secrets) in [(DRIVER_OBJECTS, sanity_secrets), (parameters, parameters)] {
+            let noisy = meaning(&with_yaml_noise(class, random), &with_yaml_noise(secrets, random));
+            assert!(noisy == meaning(class, secrets), "seed {seed}: {class}");
+        }
+        let text = with_line_noise(assignments, random);
+        assert!(meaning(&text, &text) == meaning(assignments, assignments), "seed {seed}");
     }
 }

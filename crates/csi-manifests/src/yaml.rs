@@ -1,0 +1,206 @@
+//! Parses the YAML and JSON that users write, with one set of options and limits.
+//!
+//! Each text is read twice. The first pass only counts the parser's events, so that input above a
+//! [limit](limits) is refused before it takes memory. The second pass builds the values.
+
+mod limits;
+pub(crate) mod outline;
+pub(crate) mod value;
+
+use std::borrow::Cow;
+use std::io;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScanError, Span};
+use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
+
+pub use self::limits::{Limit, MAX_INPUT_MIB};
+use self::limits::{OpenNodes, Usage};
+use self::value::CompactValue;
+use crate::objects::invalid_data;
+
+/// Parses the files of one input, such as all manifests of a command. The limits apply to these
+/// files together.
+#[derive(Clone, Debug, Default)]
+pub struct YamlReader {
+    usage: Usage,
+}
+
+/// The reason why [`deserialize`] has failed.
+#[derive(Debug)]
+pub enum YamlError {
+    AboveLimit(Limit),
+    /// The text is not valid YAML, or does not fit the type. The error may quote the text.
+    Invalid(Box<serde_saphyr::Error>),
+}
+
+/// The reason why the first pass has stopped.
+enum ScanFailure {
+    AboveLimit { limit: Limit, line: usize },
+    Syntax(ScanError),
+}
+
+/// Parses one YAML document into a type, such as the settings of a configuration file.
+///
+/// A field of the type `String` gets its value as written, such as `0640` or `1.10`.
+///
+/// # Errors
+///
+/// Fails if the text is above a limit, is invalid, repeats a key, or does not fit the type.
+pub fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
+    let text = match YamlReader::default().scan(text, &mut |_, _| {}) {
+        Ok(text) => text,
+        Err(ScanFailure::AboveLimit { limit, .. }) => return Err(YamlError::AboveLimit(limit)),
+        // The second pass stops at the same error, and can show the line.
+        Err(ScanFailure::Syntax(_)) => Cow::Borrowed(text),
+    };
+    let mut options = common_options();
+    // A field that the type ignores may have the value `.inf`.
+    options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
+    serde_saphyr::from_str_with_options(&text, options)
+        .map_err(|error| YamlError::Invalid(Box::new(error)))
+}
+
+impl YamlReader {
+    /// Counts the size of the next file, and returns its text without byte-order marks.
+    ///
+    /// A mark can start any line, because Helm and `cat` join files without decoding them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the files together are larger than [`MAX_INPUT_MIB`].
+    pub fn start_file<'t>(&mut self, text: &'t str) -> io::Result<Cow<'t, str>> {
+        self.usage.add_file(text.len())?;
+        let text = text.trim_start_matches('\u{feff}');
+        if text.contains("\n\u{feff}") {
+            return Ok(Cow::Owned(text.replace("\n\u{feff}", "\n")));
+        }
+        Ok(Cow::Borrowed(text))
+    }
+
+    /// Counts Kubernetes objects, and fails if the files together have too many.
+    pub(crate) fn count_objects(&mut self, count: usize) -> io::Result<()> {
+        Ok(self.usage.add_objects(count)?)
+    }
+
+    /// Parses a part of a file as Kubernetes does, and returns the documents in that part.
+    ///
+    /// `lines_before` is the number of lines that precede the part in its file. `observe` gets each
+    /// event of the parser. An error has the line number in the file, but does not quote the line,
+    /// which may contain a secret. Its kind is `FileTooLarge` if the text is above a limit.
+    pub(crate) fn parse(
+        &mut self,
+        text: &str,
+        lines_before: usize,
+        observe: &mut dyn FnMut(&Event<'_>, &Span),
+    ) -> io::Result<Vec<Value>> {
+        let tagged_text = self.scan(text, observe).map_err(|failure| match failure {
+            ScanFailure::AboveLimit { limit, line } => {
+                let message =
+                    format!("YAML above a limit in line {}: {limit}", lines_before + line);
+                io::Error::new(io::ErrorKind::FileTooLarge, message)
+            }
+            ScanFailure::Syntax(error) => {
+                let line = lines_before + error.marker().line();
+                invalid_data(format!(
+                    "invalid YAML in line {line}: {}",
+                    syntax_reason(text, &error)
+                ))
+            }
+        })?;
+        let mut options = common_options();
+        // Charts often repeat a label, and kubectl takes the last value.
+        options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+        // Kubernetes reads `defaultMode: 0644` as octal.
+        options.legacy_octal_numbers = true;
+        options.with_snippet = false;
+        let documents = serde_saphyr::from_multiple_with_options(&tagged_text, options);
+        let documents: Vec<CompactValue> = documents.map_err(|error| {
+            let line = error.location().map(|location| lines_before + location.line() as usize);
+            let line = line.map(|line| format!(" in line {line}")).unwrap_or_default();
+            invalid_data(format!("invalid YAML{line}"))
+        })?;
+        let mut values: Vec<_> = documents.into_iter().map(|document| document.0).collect();
+        values.shrink_to_fit();
+        Ok(values)
+    }
+
+    /// Runs the first pass, and returns the text for the second pass.
+    ///
+    /// In that text, each number that is too large for a float has the tag `!!str`. Kubernetes reads
+    /// such a value as a string, and kubectl prints the commit hash `1234e567` without quotes.
+    fn scan<'t>(
+        &mut self,
+        text: &'t str,
+        observe: &mut dyn FnMut(&Event<'_>, &Span),
+    ) -> Result<Cow<'t, str>, ScanFailure> {
+        let mut open_nodes = OpenNodes::default();
+        let mut tagged_text = String::new();
+        let mut copied = 0;
+        let options = granit_parser::options! { emit_comments: false };
+        for result in Parser::new_from_str_with_options(text, options) {
+            let (event, span) = result.map_err(|error| match error.kind() {
+                ErrorKind::RecursionLimitExceeded => {
+                    ScanFailure::AboveLimit { limit: Limit::Depth, line: error.marker().line() }
+                }
+                _ => ScanFailure::Syntax(error),
+            })?;
+            open_nodes
+                .count(&event, &mut self.usage)
+                .map_err(|limit| ScanFailure::AboveLimit { limit, line: span.start.line() })?;
+            observe(&event, &span);
+            if is_overflowing_number(&event)
+                && let Some(offset) = span.start.byte_offset()
+            {
+                tagged_text.extend([&text[copied..offset], "!!str "]);
+                copied = offset;
+            }
+        }
+        if tagged_text.is_empty() {
+            return Ok(Cow::Borrowed(text));
+        }
+        Ok(Cow::Owned(tagged_text + &text[copied..]))
+    }
+}
+
+/// Returns the options for the second pass. The parser's own limits are off, because they start
+/// anew for each text, and refuse ordinary files such as a List whose items share one anchor.
+fn common_options() -> serde_saphyr::Options {
+    let mut options = serde_saphyr::Options::default();
+    options.budget = None;
+    options.alias_limits.max_total_replayed_events = usize::MAX;
+    options.emit_comments = false;
+    options
+}
+
+fn is_overflowing_number(event: &Event<'_>) -> bool {
+    let Event::Scalar { value, style, tag: None, .. } = event else { return false };
+    let ends_with_digit = value.ends_with(|character: char| character.is_ascii_digit());
+    style.is_plain() && ends_with_digit && value.parse().is_ok_and(f64::is_infinite)
+}
+
+/// Returns the reason for a syntax error, without any of the text.
+///
+/// The reason is a character that looks like a space or a colon, if the line has one. The previous
+/// line is searched too, because the parser may notice the character one line late.
+fn syntax_reason(text: &str, error: &ScanError) -> String {
+    let error_line = error.marker().line();
+    for line in text.lines().take(error_line).skip(error_line.saturating_sub(2)) {
+        let without_comment = line.split('#').next().unwrap_or_default();
+        let key = without_comment.split(": ").next().unwrap_or_default();
+        if key.contains('\t') {
+            return "expected spaces, got a tab".to_owned();
+        }
+        if key.contains(['\u{a0}', '\u{3000}']) {
+            return "expected spaces, got a no-break or full-width space".to_owned();
+        }
+        if key.contains('\u{ff1a}') {
+            return "expected a colon, got a full-width colon".to_owned();
+        }
+    }
+    match error.kind() {
+        ErrorKind::UnexpectedCharacter { .. } => "unexpected character".to_owned(),
+        reason => reason.to_string(),
+    }
+}
