@@ -200,6 +200,31 @@ fn the_limit_on_the_size_covers_all_files() {
 }
 
 #[test]
+fn switch_command_refuses_a_workload_that_is_too_large_to_copy() {
+    let values = format!("kind: DaemonSet\nextra: [{}]", "1,".repeat(500_000));
+    run_on_files(SWITCH, &[DRIVER.replacen("kind: DaemonSet", &values, 1)])
+        .assert_exit(2, &["at most 500000 keys and values in a workload"]);
+}
+
+#[test]
+fn many_repeated_keys_neither_fill_the_report_nor_hide_a_missing_separator() {
+    let map = "kind: ConfigMap\napiVersion: v1\nmetadata: {name: a}\ndata:\n";
+    let repeated: String =
+        (0..1500).map(|index| format!("  k{index}: a\n  k{index}: b\n")).collect();
+    let joined = "kind: Secret\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: b}\n";
+    let text = format!("{DRIVER}---\n{map}{repeated}---\n{joined}");
+    let output = run_on_files("verify --manifests", &[text]);
+    output.assert_exit(1, &["key k999,", "a --- may be missing"]);
+    assert!(!output.stdout.contains("key k1000,"));
+}
+
+#[test]
+fn a_configuration_error_quotes_only_what_the_user_has_written() {
+    let config = "---\n\u{feff}plugin_info:\n  vendor_version: 1234e567\n  nmae: a.b\n";
+    run_on_files("config check", &[config]).assert_exit(2, &["vendor_version: 1234e567", "nmae"]);
+}
+
+#[test]
 fn each_reader_names_the_reason_for_a_refusal_and_quotes_no_secret() {
     let nested =
         |depth| format!("password: hunter2\nkey: {}{}", "[".repeat(depth), "]".repeat(depth));

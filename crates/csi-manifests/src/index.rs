@@ -96,6 +96,21 @@ impl<'a> ObjectIndex<'a> {
         self.by_kind_and_name.get((kind, name), wanted_namespace).copied()
     }
 
+    /// Returns the addresses of all objects that [`find`](Self::find) returns for these kinds, names
+    /// and namespaces.
+    pub fn find_all<'s>(
+        &'s self,
+        references: impl Iterator<Item = (&'s str, &'s str, Option<&'s str>)>,
+    ) -> HashSet<*const Value> {
+        // Many references can be equal, and match many objects if they lack a namespace.
+        let distinct: HashSet<_> = references.collect();
+        distinct
+            .into_iter()
+            .flat_map(|(kind, name, namespace)| self.find(kind, name, namespace))
+            .map(ptr::from_ref)
+            .collect()
+    }
+
     /// Returns all ClusterRoleBindings and RoleBindings.
     pub fn bindings(&self) -> impl Iterator<Item = &'a Value> {
         self.of_kind("ClusterRoleBinding").chain(self.of_kind("RoleBinding"))
@@ -116,10 +131,8 @@ impl<'a> ObjectIndex<'a> {
     /// Returns the roles that match the `roleRef` of a binding. Several roles can match if the
     /// manifests omit namespaces.
     pub fn roles_of<'s>(&'s self, binding: &'s Value) -> impl Iterator<Item = &'a Value> {
-        let role_kind = text(&binding["roleRef"]["kind"]);
-        let role_name = text(&binding["roleRef"]["name"]);
-        let role_namespace = if role_kind == "Role" { namespace(binding) } else { None };
-        self.find(role_kind, role_name, role_namespace)
+        let (kind, name, namespace) = role_reference(binding);
+        self.find(kind, name, namespace)
     }
 
     fn find_bindings_by_account(
@@ -142,8 +155,7 @@ impl<'a> ObjectIndex<'a> {
     }
 
     fn find_unbound_roles(&self) -> Vec<&'a Value> {
-        let bound_roles: HashSet<_> =
-            self.bindings().flat_map(|binding| self.roles_of(binding)).map(ptr::from_ref).collect();
+        let bound_roles = self.find_all(self.bindings().map(role_reference));
         self.of_kind("ClusterRole")
             .chain(self.of_kind("Role"))
             .filter(|role| !bound_roles.contains(&ptr::from_ref(*role)))
@@ -190,6 +202,13 @@ impl<'a, K: Ord + Copy, V> NamespaceTable<'a, K, V> {
 /// installation, so it may equal any namespace.
 pub fn namespaces_may_match(left: Option<&str>, right: Option<&str>) -> bool {
     left.is_none() || right.is_none() || left == right
+}
+
+/// Returns the kind, name and namespace of the role to which a binding refers.
+fn role_reference(binding: &Value) -> (&str, &str, Option<&str>) {
+    let kind = text(&binding["roleRef"]["kind"]);
+    let role_namespace = if kind == "Role" { namespace(binding) } else { None };
+    (kind, text(&binding["roleRef"]["name"]), role_namespace)
 }
 
 /// Returns the name and namespace of the service accounts that a subject of a binding includes.

@@ -14,6 +14,10 @@ use crate::objects::{self, entries, kind_and_name, name, namespace};
 use crate::yaml::YamlReader;
 use crate::yaml::outline::{NodeId, Outline, OutlineNode, RepeatedKey};
 
+/// The limit on the recorded overrides, and on the other places with ignored YAML. Each takes some
+/// kilobytes in a report, but can take only a few bytes in a file.
+const MAX_IGNORED_YAML: usize = 1000;
+
 /// The Kubernetes objects of all files that were read, with the location of each object.
 #[derive(Clone, Default)]
 pub struct ManifestFiles {
@@ -23,6 +27,8 @@ pub struct ManifestFiles {
     /// The places in the files where YAML is ignored or overwritten, such as the first value of a
     /// repeated key.
     pub ignored_yaml: Vec<IgnoredYaml>,
+    /// How many entries of `ignored_yaml` are overrides.
+    override_count: usize,
     /// The position in the files of each Kubernetes object, in the same order as the field
     /// `objects`.
     sources: Vec<ObjectSource>,
@@ -160,7 +166,7 @@ impl ManifestFiles {
         if !object["kind"].is_string() {
             if !name.is_empty() {
                 let message = format!("the object {name} has no kind");
-                self.ignored_yaml.push(new_entry(name.to_owned(), message, false));
+                self.record(new_entry(name.to_owned(), message, false));
             }
             return;
         }
@@ -181,7 +187,7 @@ impl ManifestFiles {
                 "{} is only a patch here, which verify does not apply",
                 kind_and_name(&object)
             );
-            self.ignored_yaml.push(new_entry(kind_and_name(&object), message, true));
+            self.record(new_entry(kind_and_name(&object), message, true));
             return;
         }
         // A Helm hook may redefine an object, because Helm applies each hook at its own time.
@@ -192,10 +198,21 @@ impl ManifestFiles {
                 "{} replaces a different definition at {earlier_location}",
                 kind_and_name(&object)
             );
-            self.ignored_yaml.push(new_entry(kind_and_name(&object), message, true));
+            self.record(new_entry(kind_and_name(&object), message, true));
         }
         self.objects[index] = object;
         self.sources[index] = source;
+    }
+
+    /// Adds an entry to `ignored_yaml`. Overrides have their own limit, so that they cannot hide a
+    /// mistake.
+    fn record(&mut self, entry: IgnoredYaml) {
+        let mistake_count = self.ignored_yaml.len() - self.override_count;
+        let count = if entry.is_override { self.override_count } else { mistake_count };
+        if count < MAX_IGNORED_YAML {
+            self.override_count += usize::from(entry.is_override);
+            self.ignored_yaml.push(entry);
+        }
     }
 
     /// Records a problem for each repeated key and each indentation with a special Unicode space,
@@ -238,7 +255,7 @@ impl ManifestFiles {
             let separator_hint = missing_separator_hint(node, field, key);
             let hint = separator_hint.unwrap_or("");
             let line = earlier.line();
-            self.ignored_yaml.push(IgnoredYaml {
+            self.record(IgnoredYaml {
                 case: format!("{object_label}/{key}"),
                 message: format!(
                     "{object_label} repeats the key {key}, so the value in line {line} is lost{hint}"
@@ -257,7 +274,7 @@ impl ManifestFiles {
             child.key().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
         };
         if let Some(child) = node.children().find(is_wrongly_indented) {
-            self.ignored_yaml.push(IgnoredYaml {
+            self.record(IgnoredYaml {
                 case: format!("{object_label}/indentation"),
                 message: format!("{object_label} is indented with a no-break or full-width space"),
                 location: document.locate(child, false),

@@ -15,6 +15,7 @@ use serde_json::Value;
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScanError, Span};
 use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 
+pub(crate) use self::limits::check_workload_size;
 pub use self::limits::{Limit, MAX_INPUT_MIB};
 use self::limits::{OpenNodes, Usage};
 use self::value::CompactValue;
@@ -49,17 +50,23 @@ enum ScanFailure {
 ///
 /// Fails if the text is above a limit, is invalid, repeats a key, or does not fit the type.
 pub fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
-    let text = match YamlReader::default().scan(text, &mut |_, _| {}) {
+    let mut reader = YamlReader::default();
+    let text = reader.start_file(text).map_err(|_| YamlError::AboveLimit(Limit::Size))?;
+    let tagged_text = match reader.scan(&text, &mut |_, _| {}) {
         Ok(text) => text,
         Err(ScanFailure::AboveLimit { limit, .. }) => return Err(YamlError::AboveLimit(limit)),
         // The second pass stops at the same error, and can show the line.
-        Err(ScanFailure::Syntax(_)) => Cow::Borrowed(text),
+        Err(ScanFailure::Syntax(_)) => Cow::Borrowed(&*text),
     };
-    let mut options = common_options();
-    // A field that the type ignores may have the value `.inf`.
-    options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
-    serde_saphyr::from_str_with_options(&text, options)
-        .map_err(|error| YamlError::Invalid(Box::new(error)))
+    let parse = |text| {
+        let mut options = common_options();
+        // A field that the type ignores may have the value `.inf`.
+        options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
+        serde_saphyr::from_str_with_options::<T>(text, options)
+    };
+    // The error quotes the text, so it should show no tag that the user has not written.
+    parse(&tagged_text)
+        .map_err(|error| YamlError::Invalid(Box::new(parse(&text).err().unwrap_or(error))))
 }
 
 impl YamlReader {

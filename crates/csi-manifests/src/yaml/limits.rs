@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::{fmt, io};
 
+use serde_json::Value;
 use serde_saphyr::granit_parser::Event;
 
 /// The limit on the size of all files together. An export of a whole cluster can be large.
@@ -14,6 +15,9 @@ pub const MAX_INPUT_MIB: u32 = 64;
 const MAX_NODES: usize = 6_000_000;
 const MAX_OBJECTS: usize = 500_000;
 const MAX_DEPTH: usize = 64;
+/// The limit for one workload, of which `switch` holds several copies. Kubernetes stores no object
+/// with that many nodes.
+const MAX_WORKLOAD_NODES: usize = 500_000;
 /// The limits on what anchors hold and aliases repeat. The parser makes a copy for each of them.
 const MAX_COPIED_NODES: usize = 1_000_000;
 const MAX_COPIED_MIB: usize = 32;
@@ -145,6 +149,22 @@ impl fmt::Display for Limit {
 impl From<Limit> for io::Error {
     fn from(limit: Limit) -> Self {
         Self::new(io::ErrorKind::FileTooLarge, limit.to_string())
+    }
+}
+
+/// Fails with the limit if `switch` cannot copy this workload.
+pub(crate) fn check_workload_size(workload: &Value) -> Result<(), String> {
+    if count_nodes(workload) > MAX_WORKLOAD_NODES {
+        return Err(format!("expected at most {MAX_WORKLOAD_NODES} keys and values in a workload"));
+    }
+    Ok(())
+}
+
+fn count_nodes(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(entries) => entries.iter().map(count_nodes).sum(),
+        Value::Object(fields) => fields.values().map(|field| 1 + count_nodes(field)).sum(),
+        _ => 0,
     }
 }
 

@@ -85,14 +85,11 @@ fn report_broken_references(
         collect_references(object, "spec", &object["spec"], &mut references);
         collect_references(object, "roleRef", &object["roleRef"], &mut references);
     }
-    let targets = |reference: &ObjectReference<'_>| {
-        Vec::from_iter(installation.objects.find(
-            reference.kind,
-            text(reference.name),
-            reference.namespace,
-        ))
-    };
-    let used: HashSet<_> = references.iter().flat_map(targets).map(ptr::from_ref).collect();
+    let used = installation.objects.find_all(
+        references
+            .iter()
+            .map(|reference| (reference.kind, text(reference.name), reference.namespace)),
+    );
     // Exported objects do not count as unused, because a cluster has many objects that nothing
     // uses.
     let unused = ["ServiceAccount", "ClusterRole", "Role", "ConfigMap", "Secret"]
@@ -114,7 +111,7 @@ fn report_broken_references(
         }
         let wanted = text(reference.name);
         let case = FindingCase::for_object(from).with_suffix(wanted).located_at(reference.name);
-        if let Some(target) = targets(reference).first() {
+        if let Some(target) = installation.objects.find(kind, wanted, reference.namespace).next() {
             if !wants_certain {
                 check_key_exists(case, target, reference.key, findings);
             }
