@@ -124,7 +124,8 @@ fn noise_in_a_configuration_file_does_not_change_the_driver() {
     for seed in 0..8 {
         let random = &mut Rng::with_seed(seed);
         let text = in_random_encoding(&with_yaml_noise(&example, random), random);
-        run_on_files("config check", &[text]).assert_exit(0, &[clean.stdout.trim()]);
+        let output = run_on_files("config check", &[text]);
+        assert_eq!((output.code, &output.stdout), (0, &clean.stdout), "seed {seed}: {output:#?}");
 
         let node = TestNode::new();
         let file = node.path("config.yaml");

@@ -82,7 +82,7 @@ mod tests {
     /// Shows that a new kind of Kubernetes is unlikely to be reported as a misspelling.
     #[test]
     fn no_real_kind_looks_like_a_misspelling_of_another() {
-        assert!(BUILT_IN.kinds.len() > 100);
+        assert!(BUILT_IN.kinds.contains("ResourceClaim"));
         for kind in &BUILT_IN.kinds {
             for other in BUILT_IN.kinds.iter().filter(|other| *other != kind) {
                 assert_eq!(count_typos(kind, other), None, "{kind} and {other}");
