@@ -27,7 +27,7 @@ fn a_node_plugin_and_a_controller_survive_each_command_that_takes_an_endpoint() 
                     wait_for(|| agent.http_get("/healthz").status == 200);
                 }
                 "bench" => {
-                    run_cli(&format!("{line} --duration 50ms --warmup 0s")).assert_exit(0, &[])
+                    run_cli(&format!("{line} --duration 50ms --warmup 0s")).assert_exit(0, &[]);
                 }
                 "verify" | "explain" => {
                     run_cli(&line).assert_exit(0, &[]);
