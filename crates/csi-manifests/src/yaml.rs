@@ -19,7 +19,6 @@ pub(crate) use self::limits::check_workload_size;
 pub use self::limits::{Limit, MAX_INPUT_MIB};
 use self::limits::{OpenNodes, Usage};
 use self::value::CompactValue;
-use crate::objects::invalid_data;
 
 /// Parses the files of one input, such as all manifests of a command. The limits apply to these
 /// files together.
@@ -110,10 +109,9 @@ impl YamlReader {
             }
             ScanFailure::Syntax(error) => {
                 let line = lines_before + error.marker().line();
-                invalid_data(format!(
-                    "invalid YAML in line {line}: {}",
-                    syntax_reason(text, &error)
-                ))
+                let message =
+                    format!("invalid YAML in line {line}: {}", syntax_reason(text, &error));
+                io::Error::new(io::ErrorKind::InvalidData, message)
             }
         })?;
         let mut options = common_options();
@@ -126,7 +124,7 @@ impl YamlReader {
         let documents: Vec<CompactValue> = documents.map_err(|error| {
             let line = error.location().map(|location| lines_before + location.line() as usize);
             let line = line.map(|line| format!(" in line {line}")).unwrap_or_default();
-            invalid_data(format!("invalid YAML{line}"))
+            io::Error::new(io::ErrorKind::InvalidData, format!("invalid YAML{line}"))
         })?;
         let mut values: Vec<_> = documents.into_iter().map(|document| document.0).collect();
         values.shrink_to_fit();
