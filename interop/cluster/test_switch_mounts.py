@@ -385,7 +385,8 @@ def test_a_token_from_the_environment_is_used_but_is_in_no_arguments(helm):
         release.accepts(UPGRADE, prefix)
     calls = (release.directory / "calls").read_text()
     assert "get daemonset" in calls and token not in calls
-    release.accepts("--kube-context driver rollback acme 1")
+    # This kubeconfig has a client certificate.
+    release.accepts(ROLLBACK)
 
 
 def test_the_script_needs_only_the_permissions_of_helms_user_in_the_namespace():
