@@ -76,7 +76,9 @@ class View:
         with self._lock:
             lifecycle = self._lifecycles.setdefault(uid(new), Lifecycle(kind, new, time.monotonic()))
             before = "" if lifecycle.object is new else describe(kind, lifecycle.object)
-            if int(new["metadata"]["resourceVersion"]) > int(lifecycle.object["metadata"]["resourceVersion"]):
+            # Since Kubernetes 1.38, the response to a patch that ends a deletion can lack the resourceVersion.
+            known, received = (int(item["metadata"].get("resourceVersion", 0)) for item in (lifecycle.object, new))
+            if received > known:
                 lifecycle.object = new
             if lifecycle.deleted is None and (is_gone or not is_live(new)):
                 lifecycle.deleted = time.monotonic()
