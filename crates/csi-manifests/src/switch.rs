@@ -221,7 +221,7 @@ fn add_permissions_and_write(
 
     match options.format {
         Format::Manifests => {
-            documents.update(old_versions.keys().copied().collect(), added_objects)?
+            documents.update(old_versions.keys().copied().collect(), added_objects)?;
         }
         Format::Kustomize => {
             let has_added_objects = !added_objects.is_empty();
