@@ -1,7 +1,7 @@
 //! Parses the YAML and JSON that users write, with one set of options and limits.
 //!
 //! Each text is read twice. The first pass only counts the parser's events, so that input above a
-//! [limit](limits) is refused before it takes memory. The second pass builds the values.
+//! limit is refused before it takes memory. The second pass builds the values.
 
 mod limits;
 pub(crate) mod outline;
