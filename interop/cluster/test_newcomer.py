@@ -81,6 +81,27 @@ def test_manifests_in_the_readme_of_csi_driver_loop(storage_class):
     kubectl("delete -f -", input=manifest)
 
 
+def test_the_readme_of_csi_driver_loop_leads_to_a_running_pod_on_an_overlay():
+    loop.uninstall()
+    layers = ",".join(f"{layer}dir={layer}" for layer in ("lower", "upper", "work"))
+    cluster.shell(f"""mount --mkdir -t tmpfs tmpfs /run/layers; cd /run/layers; mkdir lower upper work
+        mount -t overlay -o {layers} top {cluster.DATA}; rm -rf {cluster.KUBELET}/plugins/{loop.NAME}""")
+    manifest = blocks(LOOP_PAGE, "yaml", "Use it")[0]
+    cluster.import_images(cluster.helm("template", "loop", loop.CHART) + manifest)
+    cluster.helm("install", "loop", loop.CHART, "--namespace=kube-system")
+    kubectl("apply -f -", input=manifest)
+    until("an event has advice", lambda: "helm upgrade" in kubectl("describe pvc data"), 120)
+    description = kubectl("describe pvc data")
+    print(description)
+    [advice] = set(re.findall("`helm (.*?)`", description))
+    names = {"RELEASE": "loop", "CHART": loop.CHART, "NAMESPACE": "kube-system"}
+    cluster.helm(*(names.get(word, word) for word in advice.split()))
+    kubectl("wait --for=condition=Ready pod/data --timeout=120s")
+    assert kubectl("exec data -- cat /data/starts")
+    kubectl("delete -f -", input=manifest)
+    cluster.stop()
+
+
 def follow(command: str, expected: str) -> None:
     """Runs a command of kubectl that prints what is expected. It may fail only if the page shows that."""
     try:
