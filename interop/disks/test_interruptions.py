@@ -134,7 +134,9 @@ def failing(tool, number):
 
 def calls_of(scenario, step):
     """Returns each call of a tool that a step makes, with only the tools in PATH that the script has checked."""
-    scenario.node.shell(f"mkdir -p bin; for tool in {' '.join(TOOLS)}; do ln -sf $(command -v $tool) bin; done")
+    # Without these two, the script would make other calls: it could not watch the new disk, and would compare files.
+    tools = [*TOOLS, "bash", "unshare"]
+    scenario.node.shell(f"mkdir -p bin; for tool in {' '.join(tools)}; do ln -sf $(command -v $tool) bin; done")
     functions = [f'{tool}() {{ echo {tool} >>{CALLS}; command {tool} "$@"; }}' for tool in TOOLS]
     scenario.prepare(step)
     ended = scenario.run(step, "\n".join([f"PATH={ROOT}/bin", *functions]))
