@@ -27,7 +27,7 @@ SIDECARS += ["csi-snapshotter"]
 
 @pytest.fixture(autouse=True)
 def site(afterwards):
-    """A directory with the archives, unpacked. Afterwards the example and our images are removed."""
+    """A directory with the archives, unpacked."""
     shutil.copytree(ROOT / "dist", SITE)
     afterwards.callback(shutil.rmtree, SITE)
     (SITE / "bin").mkdir()
@@ -38,7 +38,6 @@ def site(afterwards):
     (SITE / "registries.conf").write_text(f'[[registry]]\nlocation = "{REGISTRY}"\ninsecure = true\n')
     follow("Unpack the binary")
     assert not our_images()
-    afterwards.callback(remove_example)
 
 
 @pytest.mark.parametrize(("suffix", "names"), [("image", ["csi-identity"]), ("sidecars", SIDECARS)])
@@ -49,7 +48,8 @@ def test_an_archive_has_only_names_that_no_node_can_pull(suffix, names):
         assert set(re.findall(r'"([^":]+/[^":]+):', text)) == {f"local.invalid/{name}" for name in names}
 
 
-def test_image_from_the_archive():
+def test_image_from_the_archive(afterwards):
+    afterwards.callback(remove_example)
     follow("Load the image with containerd")
     assert re.search(rf"{cluster.NODE} +{NAME}", run(START))
     daemon_set = json.loads(kubectl("get daemonset/trial-example-org-node --namespace=trial-example-org --output=json"))
@@ -64,6 +64,7 @@ def test_image_from_the_archive():
 
 
 def test_images_from_a_private_registry(afterwards):
+    afterwards.callback(remove_example)
     storage = {"filesystem": {"rootdirectory": str(SITE / "registry")}}
     (SITE / "registry.yaml").write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"addr": REGISTRY}}))
     registry = cluster.run("docker-registry", "serve", SITE / "registry.yaml", log="registry")
