@@ -248,14 +248,18 @@ def test_other_input_is_an_error(ours, path, message):
     assert message in ended.stderr
 
 
+@pytest.fixture(scope="module")
+def driver():
+    return cargo("csi-driver-loop", "csi-driver-loop")
+
+
 @pytest.mark.slow
 @pytest.mark.needs("command -v helm || command -v micromamba", "test $(id -u) = 0", "setpriv --version")
-def test_the_ci_job_of_the_guide_writes_a_report(ours, render, folder):
+def test_the_ci_job_of_the_guide_writes_a_report(ours, driver, render, folder):
     [job] = blocks(ROOT / "docs/guides/verify.md", "yaml")
     step = textwrap.dedent(job.split("run: |\n")[1].split("    - uses")[0])
     (folder / "tools/bin").mkdir(parents=True)
     (folder / "tools/bin/csi-identity").symlink_to(ours)
-    driver = cargo("csi-driver-loop", "csi-driver-loop")
     flags = f"--data-dir={folder}/data --keep-free=0 --allow-unsafe-filesystem"
     (folder / "my-driver").write_text(f'#!/bin/sh\nexec {driver} {flags} "$@"\n')
     (folder / "my-driver").chmod(0o755)

@@ -49,6 +49,11 @@ def driver_with_neighbours():
 
 
 @pytest.fixture(scope="module")
+def shared_example():
+    return cargo("csi-volumes", "examples/shared")
+
+
+@pytest.fixture(scope="module")
 def program():
     return go(PACKAGE)
 
@@ -96,10 +101,10 @@ def test_sanity_of_the_tutorial(program, driver, folder):
 
 
 @pytest.mark.needs("test $(id -u) = 0")
-def test_example_for_shared_storage(ours, folder):
+def test_example_for_shared_storage(ours, shared_example, folder):
     share = folder / "share"
     share.mkdir()
-    command = f"{cargo('csi-volumes', 'examples/shared')} --node-id=node-1 --share={share}"
+    command = f"{shared_example} --node-id=node-1 --share={share}"
     flags = ["--volumes", "--read-write-many", f"--list-command=ls {share}", f"--command={command}"]
     subprocess.run([ours, "verify", *flags], check=True)
     assert not list(share.iterdir())
