@@ -5,15 +5,16 @@ use std::{fs, io};
 
 use anyhow::{Context, ensure};
 use csi_identity::{decode_text, read_text};
+use csi_manifests::files::{FileError, InputFile};
 use csi_manifests::yaml::{MAX_INPUT_MIB, YamlReader};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
-/// Reads each manifest file, and passes its path and text to `add`. An entry of `paths` may also be
-/// a directory, or `-` for standard input, for which `add` gets no path.
+/// Reads all manifest files, and passes them to `add`. An entry of `paths` may also be a directory,
+/// or `-` for standard input, which has no name.
 pub(crate) fn read_manifest_files(
     paths: &[PathBuf],
-    mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
+    add: impl FnOnce(&[InputFile<'_>]) -> Result<(), FileError>,
 ) -> anyhow::Result<()> {
     let cannot_use = |path: Option<&Path>| match path {
         Some(path) => format!("cannot use {}", path.display()),
@@ -29,7 +30,7 @@ pub(crate) fn read_manifest_files(
         }
     }
 
-    // All files are read before the first is parsed, so that too large an input fails at once.
+    // Reading stops at the limit, so that too large an input does not fill the memory.
     let mut size_check = YamlReader::default();
     let mut read = |file: Option<&Path>| {
         let text = match file {
@@ -41,12 +42,14 @@ pub(crate) fn read_manifest_files(
     };
     let mut texts = Vec::new();
     for file in files.iter().map(Option::as_deref) {
-        texts.push((file, read(file).with_context(|| cannot_use(file))?));
+        let text = read(file).with_context(|| cannot_use(file))?;
+        texts.push((file.map(Path::to_string_lossy), text));
     }
-    for (file, text) in texts {
-        add(file, &text).with_context(|| cannot_use(file))?;
-    }
-    Ok(())
+    let input: Vec<_> =
+        texts.iter().map(|(name, text)| InputFile { name: name.as_deref(), text }).collect();
+    add(&input).map_err(|FileError { index, error }| {
+        anyhow::Error::new(error).context(cannot_use(files[index].as_deref()))
+    })
 }
 
 /// Reads all text from standard input, and fails if the input is empty or too large.

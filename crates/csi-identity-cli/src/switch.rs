@@ -82,7 +82,7 @@ impl SwitchCommand {
             "expected manifests in a pipe or in a file, got a terminal"
         );
         let mut documents = Documents::default();
-        read_manifest_files(&self.files, |_, text| documents.read(text))?;
+        read_manifest_files(&self.files, |files| documents.read_all(files))?;
         let summary = self.apply(&mut documents)?;
         let mut out = BufWriter::new(out);
         write!(out, "{documents}")?;

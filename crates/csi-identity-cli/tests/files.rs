@@ -201,10 +201,32 @@ fn the_limit_on_the_size_covers_all_files() {
 }
 
 #[test]
-fn switch_command_refuses_a_workload_that_is_too_large_to_copy() {
-    let values = format!("kind: DaemonSet\nextra: [{}]", "1,".repeat(500_000));
-    run_on_files(SWITCH, &[DRIVER.replacen("kind: DaemonSet", &values, 1)])
-        .assert_exit(2, &["at most 500000 keys and values in a workload"]);
+fn input_above_a_limit_is_refused_before_any_object_is_built() {
+    // Only building this document shows that the commands cannot use it.
+    const KUSTOMIZATION: &str = "resources: [driver.yaml]\n";
+    let entries = "1,".repeat(500_000);
+    let workload = format!("---\nspec: {{containers: []}}\nextra: [{entries}]");
+    run_on_files(SWITCH, &[KUSTOMIZATION, &workload])
+        .assert_exit(2, &["1.yaml", "at most 500000 keys and values in a workload"]);
+    for command in [SWITCH, VERIFY] {
+        run_on_files(command, &[KUSTOMIZATION]).assert_exit(2, &["got a kustomization"]);
+        for (text, limit) in [
+            (format!("---\n{}{}", "[".repeat(65), "]".repeat(65)), "64 levels"),
+            (format!("---\nitems: [{entries}]"), "500000 documents and List items"),
+        ] {
+            run_on_files(command, &[KUSTOMIZATION, &text]).assert_exit(2, &["1.yaml", limit]);
+            run_on_files(command, &[KUSTOMIZATION.to_owned() + &text])
+                .assert_exit(2, &["0.yaml", limit]);
+        }
+    }
+}
+
+#[test]
+fn a_crd_without_a_separator_does_not_hide_a_workload_from_the_switch_command() {
+    let joined =
+        DRIVER.replacen("kind: DaemonSet", "kind: CustomResourceDefinition\nkind: DaemonSet", 1);
+    let [joined, clean] = [&joined, DRIVER].map(|text| run_on_files(SWITCH, &[text]));
+    assert_eq!(parse_documents(&joined), parse_documents(&clean));
 }
 
 #[test]

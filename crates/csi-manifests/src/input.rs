@@ -10,6 +10,7 @@ use std::{io, iter, ptr};
 use serde_json::Value;
 
 use crate::Location;
+use crate::files::{FileError, InputFile, ScannedFile, for_each_file};
 use crate::objects::{self, entries, kind_and_name, name, namespace};
 use crate::yaml::YamlReader;
 use crate::yaml::outline::{NodeId, Outline, OutlineNode, RepeatedKey};
@@ -74,29 +75,30 @@ struct ObjectSource {
 }
 
 impl ManifestFiles {
-    /// Adds the objects of one YAML or JSON file, except for CustomResourceDefinitions.
+    /// Adds the objects of YAML or JSON files, except for CustomResourceDefinitions.
     ///
     /// # Errors
     ///
-    /// Fails if the text is neither YAML nor JSON, is above a limit, or is a Helm template or a
-    /// kustomization. No object of the file is added in that case.
-    pub fn read(&mut self, file_name: Option<&str>, text: &str) -> io::Result<()> {
-        let mut outline = Outline::default();
+    /// Fails if a text is neither YAML nor JSON, is above a limit, or is a Helm template or a
+    /// kustomization. No object of that file is added.
+    pub fn read(&mut self, files: &[InputFile<'_>]) -> Result<(), FileError> {
+        let files = for_each_file(files, |file| {
+            let mut outline = Outline::default();
+            let scanned = ScannedFile::new(&mut self.reader, file.text, Some(&mut outline))?;
+            Ok((scanned, SourceFile { name: file.name.map(str::to_owned), outline }))
+        })?;
+        for_each_file(files, |(scanned, file)| self.add_file(&scanned, &Arc::new(file))).map(drop)
+    }
+
+    fn add_file(&mut self, scanned: &ScannedFile<'_>, file: &Arc<SourceFile>) -> io::Result<()> {
         let mut roots = Vec::new();
-        for (lines_before, text) in objects::split_documents(&self.reader.start_file(text)?) {
-            // A CRD with a second `kind` is parsed, because it may hide another object.
-            let kind_lines = text.lines().filter(|line| line.starts_with("kind:"));
-            if objects::is_crd(text) && kind_lines.count() == 1 {
-                continue;
-            }
-            let values =
-                objects::parse_manifest(&mut self.reader, text, lines_before, Some(&mut outline))?;
+        for document in scanned.parse() {
+            let (text, values) = document?;
             let template =
                 text.lines().find_map(|line| line.strip_prefix("# Source: ")).map(Arc::from);
             let maps = values.into_iter().filter(Value::is_object);
             roots.extend(maps.map(|root| (root, template.clone())));
         }
-        let file = Arc::new(SourceFile { name: file_name.map(str::to_owned), outline });
         for ((root, template), node) in roots.into_iter().zip(file.outline.root_maps()) {
             self.add_document(&SourceDocument { file: file.clone(), template }, root, node);
         }

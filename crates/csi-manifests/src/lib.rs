@@ -39,6 +39,8 @@ mod location;
 #[doc(hidden)]
 pub mod command_line;
 #[doc(hidden)]
+pub mod files;
+#[doc(hidden)]
 pub mod image;
 #[doc(hidden)]
 pub mod index;

@@ -6,7 +6,6 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::yaml::YamlReader;
-use crate::yaml::outline::Outline;
 
 /// Parses a YAML or JSON file into its objects. `file` comes from [`YamlReader::start_file`].
 ///
@@ -16,9 +15,13 @@ use crate::yaml::outline::Outline;
 ///
 /// Fails if the text is neither YAML nor JSON, or is above a limit.
 pub fn parse_objects(reader: &mut YamlReader, file: &str) -> io::Result<Vec<Value>> {
+    let mut scans = Vec::new();
+    for (lines_before, text) in split_documents(file) {
+        scans.push((text, reader.scan(text, lines_before, None)?));
+    }
     let mut documents = Vec::new();
-    for (lines_before, part) in split_documents(file) {
-        documents.extend(parse_documents(reader, part, lines_before, None)?);
+    for (text, scan) in scans {
+        documents.extend(scan.parse(text)?);
     }
     let objects = documents.iter_mut().flat_map(objects_in_document).map(Value::take);
     Ok(objects.filter(|object| !object.is_null()).collect())
@@ -90,88 +93,6 @@ pub fn objects_in_document(document: &mut Value) -> &mut [Value] {
         return std::slice::from_mut(document);
     }
     document["items"].as_array_mut().map(Vec::as_mut_slice).unwrap_or_default()
-}
-
-/// Parses a document like [`parse_documents`], but also fails for a Helm template or a
-/// kustomization.
-pub(crate) fn parse_manifest(
-    reader: &mut YamlReader,
-    text: &str,
-    lines_before: usize,
-    outline: Option<&mut Outline>,
-) -> io::Result<Vec<Value>> {
-    let documents = parse_documents(reader, text, lines_before, outline);
-    let is_above_limit =
-        documents.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::FileTooLarge);
-    if !is_above_limit {
-        // This check comes before a syntax error, because its message is more helpful.
-        reject_unrendered(text, documents.as_deref().ok())?;
-    }
-    documents
-}
-
-/// Parses one result of [`split_documents`], and returns the documents in that text. Also adds the
-/// documents to `outline`.
-fn parse_documents(
-    reader: &mut YamlReader,
-    text: &str,
-    lines_before: usize,
-    mut outline: Option<&mut Outline>,
-) -> io::Result<Vec<Value>> {
-    let mut documents = reader.parse(text, lines_before, &mut |event, span| {
-        if let Some(outline) = &mut outline {
-            outline.push(event, lines_before + span.start.line());
-        }
-    })?;
-    // A document without objects takes memory too.
-    let object_count = documents.iter_mut().flat_map(objects_in_document).count();
-    reader.count_objects(object_count.max(1))?;
-    Ok(documents)
-}
-
-/// Whether the text of a document is a CustomResourceDefinition (CRD).
-///
-/// This crate skips CRDs without parsing them, because they are most of the text in a large Helm
-/// chart, and no check needs them.
-pub fn is_crd(document: &str) -> bool {
-    document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition")
-}
-
-/// Checks that a text is not a Helm template or a kustomization, which the user must render first.
-/// The error names the command that renders the text.
-///
-/// `objects` is the parsed text, or `None` if the text is not valid YAML.
-fn reject_unrendered(text: &str, objects: Option<&[Value]>) -> io::Result<()> {
-    if objects.unwrap_or_default().iter().any(is_kustomization) {
-        return Err(invalid_data(
-            "expected Kubernetes objects, got a kustomization; render it with `kubectl kustomize`",
-        ));
-    }
-    let template_actions = ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"];
-    let is_template = match objects {
-        Some(objects) => objects.iter().any(|object| name(object).contains("{{")),
-        None => template_actions.iter().any(|action| text.contains(action)),
-    };
-    if is_template {
-        return Err(invalid_data(
-            "expected Kubernetes objects, got a Helm template; render it with `helm template`",
-        ));
-    }
-    Ok(())
-}
-
-/// Whether a document is an input file of kustomize, such as `kustomization.yaml`.
-///
-/// This function does not use the field `kind`, because that field is optional in a kustomization,
-/// and Flux also has a kind called `Kustomization`.
-fn is_kustomization(document: &Value) -> bool {
-    if let Some(api_version) = document["apiVersion"].as_str() {
-        return api_version.starts_with("kustomize.config.k8s.io/");
-    }
-    let kustomize_lists =
-        ["resources", "bases", "components", "helmCharts", "patches", "patchesStrategicMerge"];
-    let has_kustomize_list = kustomize_lists.iter().any(|field| document[field].is_array());
-    has_kustomize_list && name(document).is_empty()
 }
 
 /// Returns an I/O error of the kind `InvalidData` with this message.

@@ -42,7 +42,6 @@ use crate::installation::Installation;
 use crate::objects::{invalid_data, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
-use crate::yaml::check_workload_size;
 use crate::yaml::value::PackedValue;
 
 /// The message that `csi-identity switch` prints if the manifests have no CSI sidecars.
@@ -171,7 +170,6 @@ fn switch_containers(
     let mut metrics_ports = MetricsPorts::new(&installation, options.metrics_port);
     for workload in &installation.workloads {
         let index = index_by_address[&ptr::from_ref(workload.object)];
-        check_workload_size(workload.object).map_err(error_about_workload(workload))?;
         let mut new_object = workload.object.clone();
         let mut notes = WorkloadNotes::default();
         let switcher = PodSwitcher { installation: &installation, workload, options, validate };

@@ -12,12 +12,12 @@ use std::io;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScanError, Span};
+use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScanError};
 use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 
-pub(crate) use self::limits::check_workload_size;
 pub use self::limits::{Limit, MAX_INPUT_MIB};
 use self::limits::{OpenNodes, Usage};
+use self::outline::Outline;
 use self::value::CompactValue;
 
 /// Parses the files of one input, such as all manifests of a command. The limits apply to these
@@ -25,6 +25,15 @@ use self::value::CompactValue;
 #[derive(Clone, Debug, Default)]
 pub struct YamlReader {
     usage: Usage,
+}
+
+/// What the first pass has found out about a text, for the second pass.
+#[derive(Default)]
+pub(crate) struct Scan {
+    /// The number of lines that precede the text in its file.
+    lines_before: usize,
+    /// The byte offset of each number that is too large for a float.
+    overflowing_numbers: Vec<usize>,
 }
 
 /// The reason why [`deserialize`] has failed.
@@ -51,11 +60,11 @@ enum ScanFailure {
 pub fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     let mut reader = YamlReader::default();
     let text = reader.start_file(text).map_err(|_| YamlError::AboveLimit(Limit::Size))?;
-    let tagged_text = match reader.scan(&text, &mut |_, _| {}) {
-        Ok(text) => text,
+    let scan = match reader.count_events(&text, 0, None) {
+        Ok(scan) => scan,
         Err(ScanFailure::AboveLimit { limit, .. }) => return Err(YamlError::AboveLimit(limit)),
         // The second pass stops at the same error, and can show the line.
-        Err(ScanFailure::Syntax(_)) => Cow::Borrowed(&*text),
+        Err(ScanFailure::Syntax(_)) => Scan::default(),
     };
     let parse = |text| {
         let mut options = common_options();
@@ -64,7 +73,7 @@ pub fn deserialize<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
         serde_saphyr::from_str_with_options::<T>(text, options)
     };
     // The error quotes the text, so it should show no tag that the user has not written.
-    parse(&tagged_text)
+    parse(&scan.tag_numbers(&text))
         .map_err(|error| YamlError::Invalid(Box::new(parse(&text).err().unwrap_or(error))))
 }
 
@@ -85,23 +94,23 @@ impl YamlReader {
         Ok(Cow::Borrowed(text))
     }
 
-    /// Counts Kubernetes objects, and fails if the files together have too many.
-    pub(crate) fn count_objects(&mut self, count: usize) -> io::Result<()> {
-        Ok(self.usage.add_objects(count)?)
+    /// Turns on the limit for each workload, of which `switch` holds several copies.
+    pub(crate) fn limit_workloads(&mut self) {
+        self.usage.limits_workloads = true;
     }
 
-    /// Parses a part of a file as Kubernetes does, and returns the documents in that part.
+    /// Runs the first pass over a part of a file, and adds the part to `outline`.
     ///
-    /// `lines_before` is the number of lines that precede the part in its file. `observe` gets each
-    /// event of the parser. An error has the line number in the file, but does not quote the line,
-    /// which may contain a secret. Its kind is `FileTooLarge` if the text is above a limit.
-    pub(crate) fn parse(
+    /// `lines_before` is the number of lines that precede the part in its file. An error has the
+    /// line number in the file, but does not quote the line, which may contain a secret. Its kind
+    /// is `FileTooLarge` if the text is above a limit.
+    pub(crate) fn scan(
         &mut self,
         text: &str,
         lines_before: usize,
-        observe: &mut dyn FnMut(&Event<'_>, &Span),
-    ) -> io::Result<Vec<Value>> {
-        let tagged_text = self.scan(text, observe).map_err(|failure| match failure {
+        outline: Option<&mut Outline>,
+    ) -> io::Result<Scan> {
+        self.count_events(text, lines_before, outline).map_err(|failure| match failure {
             ScanFailure::AboveLimit { limit, line } => {
                 let message =
                     format!("YAML above a limit in line {}: {limit}", lines_before + line);
@@ -113,36 +122,17 @@ impl YamlReader {
                     format!("invalid YAML in line {line}: {}", syntax_reason(text, &error));
                 io::Error::new(io::ErrorKind::InvalidData, message)
             }
-        })?;
-        let mut options = common_options();
-        // Charts often repeat a label, and kubectl takes the last value.
-        options.duplicate_keys = DuplicateKeyPolicy::LastWins;
-        // Kubernetes reads `defaultMode: 0644` as octal.
-        options.legacy_octal_numbers = true;
-        options.with_snippet = false;
-        let documents = serde_saphyr::from_multiple_with_options(&tagged_text, options);
-        let documents: Vec<CompactValue> = documents.map_err(|error| {
-            let line = error.location().map(|location| lines_before + location.line() as usize);
-            let line = line.map(|line| format!(" in line {line}")).unwrap_or_default();
-            io::Error::new(io::ErrorKind::InvalidData, format!("invalid YAML{line}"))
-        })?;
-        let mut values: Vec<_> = documents.into_iter().map(|document| document.0).collect();
-        values.shrink_to_fit();
-        Ok(values)
+        })
     }
 
-    /// Runs the first pass, and returns the text for the second pass.
-    ///
-    /// In that text, each number that is too large for a float has the tag `!!str`. Kubernetes reads
-    /// such a value as a string, and kubectl prints the commit hash `1234e567` without quotes.
-    fn scan<'t>(
+    fn count_events(
         &mut self,
-        text: &'t str,
-        observe: &mut dyn FnMut(&Event<'_>, &Span),
-    ) -> Result<Cow<'t, str>, ScanFailure> {
+        text: &str,
+        lines_before: usize,
+        mut outline: Option<&mut Outline>,
+    ) -> Result<Scan, ScanFailure> {
         let mut open_nodes = OpenNodes::default();
-        let mut tagged_text = String::new();
-        let mut copied = 0;
+        let mut overflowing_numbers = Vec::new();
         let options = granit_parser::options! { emit_comments: false };
         for result in Parser::new_from_str_with_options(text, options) {
             let (event, span) = result.map_err(|error| match error.kind() {
@@ -154,18 +144,52 @@ impl YamlReader {
             open_nodes
                 .count(&event, &mut self.usage)
                 .map_err(|limit| ScanFailure::AboveLimit { limit, line: span.start.line() })?;
-            observe(&event, &span);
-            if is_overflowing_number(&event)
-                && let Some(offset) = span.start.byte_offset()
-            {
-                tagged_text.extend([&text[copied..offset], "!!str "]);
-                copied = offset;
+            if let Some(outline) = &mut outline {
+                outline.push(&event, lines_before + span.start.line());
+            }
+            if is_overflowing_number(&event) {
+                overflowing_numbers.extend(span.start.byte_offset());
             }
         }
-        if tagged_text.is_empty() {
-            return Ok(Cow::Borrowed(text));
+        Ok(Scan { lines_before, overflowing_numbers })
+    }
+}
+
+impl Scan {
+    /// Runs the second pass over the scanned text, and returns its documents as Kubernetes reads
+    /// them. An error does not quote the text.
+    pub(crate) fn parse(&self, text: &str) -> io::Result<Vec<Value>> {
+        let mut options = common_options();
+        // Charts often repeat a label, and kubectl takes the last value.
+        options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+        // Kubernetes reads `defaultMode: 0644` as octal.
+        options.legacy_octal_numbers = true;
+        options.with_snippet = false;
+        let documents = serde_saphyr::from_multiple_with_options(&self.tag_numbers(text), options);
+        let documents: Vec<CompactValue> = documents.map_err(|error| {
+            let line =
+                error.location().map(|location| self.lines_before + location.line() as usize);
+            let line = line.map(|line| format!(" in line {line}")).unwrap_or_default();
+            io::Error::new(io::ErrorKind::InvalidData, format!("invalid YAML{line}"))
+        })?;
+        let mut values: Vec<_> = documents.into_iter().map(|document| document.0).collect();
+        values.shrink_to_fit();
+        Ok(values)
+    }
+
+    /// Gives the tag `!!str` to each number that is too large for a float. Kubernetes reads such a
+    /// value as a string, and kubectl prints the commit hash `1234e567` without quotes.
+    fn tag_numbers<'t>(&self, text: &'t str) -> Cow<'t, str> {
+        if self.overflowing_numbers.is_empty() {
+            return Cow::Borrowed(text);
         }
-        Ok(Cow::Owned(tagged_text + &text[copied..]))
+        let mut tagged_text = String::new();
+        let mut copied = 0;
+        for &offset in &self.overflowing_numbers {
+            tagged_text.extend([&text[copied..offset], "!!str "]);
+            copied = offset;
+        }
+        Cow::Owned(tagged_text + &text[copied..])
     }
 }
 

@@ -35,10 +35,7 @@ impl ManifestFlags {
             return Ok(None);
         }
         let mut manifests = Manifests::default();
-        read_manifest_files(&self.manifests, |path, text| match path {
-            Some(path) => manifests.read_named(&path.to_string_lossy(), text),
-            None => manifests.read(text),
-        })?;
+        read_manifest_files(&self.manifests, |files| manifests.read_all(files))?;
         Ok(Some(manifests))
     }
 }

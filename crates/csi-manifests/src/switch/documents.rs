@@ -5,8 +5,9 @@ use std::{fmt, io, mem};
 
 use serde_json::Value;
 
+use crate::files::{FileError, InputFile, ScannedFile, for_each_file};
 use crate::objects::{
-    self, entries, invalid_data, is_document_marker, kind_and_name, namespace, objects_in_document,
+    entries, invalid_data, is_document_marker, kind_and_name, namespace, objects_in_document,
 };
 use crate::yaml::YamlReader;
 use crate::yaml::value::PackedValue;
@@ -47,12 +48,21 @@ impl Documents {
     /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization. Also
     /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
-        for (lines_before, text) in objects::split_documents(&self.reader.start_file(file)?) {
-            let values = if objects::is_crd(text) {
-                Vec::new()
-            } else {
-                objects::parse_manifest(&mut self.reader, text, lines_before, None)?
-            };
+        self.read_all(&[InputFile { name: None, text: file }]).map_err(|failure| failure.error)
+    }
+
+    /// Adds several files like [`read`](Self::read), but checks the limits for all of them first.
+    #[doc(hidden)]
+    pub fn read_all(&mut self, files: &[InputFile<'_>]) -> Result<(), FileError> {
+        self.reader.limit_workloads();
+        let files =
+            for_each_file(files, |file| ScannedFile::new(&mut self.reader, file.text, None))?;
+        for_each_file(files, |file| self.add_file(&file)).map(drop)
+    }
+
+    fn add_file(&mut self, file: &ScannedFile<'_>) -> io::Result<()> {
+        for document in file.parse() {
+            let (text, values) = document?;
             let mut document = Document { text: text.to_owned(), values };
             self.objects.extend(document.places().map(Value::take));
             self.documents.push(document);

@@ -7,16 +7,16 @@
 use std::collections::HashMap;
 use std::{fmt, io};
 
-use serde_json::Value;
 use serde_saphyr::granit_parser::Event;
 
 /// The limit on the size of all files together. An export of a whole cluster can be large.
 pub const MAX_INPUT_MIB: u32 = 64;
 const MAX_NODES: usize = 6_000_000;
+/// The limit on the documents, and on the entries of lists with the key `items`. The first pass
+/// cannot tell a List from another object, because the kind may follow the items.
 const MAX_OBJECTS: usize = 500_000;
 const MAX_DEPTH: usize = 64;
-/// The limit for one workload, of which `switch` holds several copies. Kubernetes stores no object
-/// with that many nodes.
+/// The limit for one object with containers. Kubernetes stores no object with that many nodes.
 const MAX_WORKLOAD_NODES: usize = 500_000;
 /// The limits on what anchors hold and aliases repeat. The parser makes a copy for each of them.
 const MAX_COPIED_NODES: usize = 1_000_000;
@@ -29,6 +29,7 @@ pub enum Limit {
     Nodes,
     Objects,
     Depth,
+    WorkloadNodes,
     CopiedNodes,
     CopiedText,
 }
@@ -36,6 +37,7 @@ pub enum Limit {
 /// How much the input has used of each limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Usage {
+    pub(super) limits_workloads: bool,
     bytes: usize,
     objects: usize,
     /// All nodes so far, including those that aliases repeat.
@@ -47,11 +49,37 @@ pub(super) struct Usage {
 /// The position of the parser in one text: the maps and lists that have started but not ended.
 #[derive(Default)]
 pub(super) struct OpenNodes {
-    /// The anchor and the size so far of each open map or list, outermost first.
-    stack: Vec<(Option<usize>, NodeSize)>,
+    /// The open maps and lists, outermost first.
+    stack: Vec<OpenNode>,
     /// The number of entries in `stack` that have an anchor.
     open_anchors: usize,
     size_by_anchor: HashMap<usize, NodeSize>,
+}
+
+#[derive(Default)]
+struct OpenNode {
+    anchor: Option<usize>,
+    next: Child,
+    /// The size so far.
+    size: NodeSize,
+}
+
+/// The role of a node in its map or list.
+#[derive(Clone, Copy, Default)]
+enum Child {
+    #[default]
+    ListEntry,
+    Key,
+    ValueOf(Key),
+}
+
+/// What a text means as the key of a map.
+#[derive(Clone, Copy, Default)]
+enum Key {
+    Items,
+    Containers,
+    #[default]
+    Other,
 }
 
 /// The size of a node with everything below it, and with its aliases expanded.
@@ -61,6 +89,12 @@ struct NodeSize {
     bytes: usize,
     /// The levels of nested maps and lists.
     depth: usize,
+    /// The length of a list, or 0 for any other node.
+    entries: usize,
+    /// Whether the key `containers` is below the node, other than in the items of a List.
+    has_containers: bool,
+    /// The meaning of the node if it is used as a key.
+    as_key: Key,
 }
 
 impl Usage {
@@ -68,7 +102,7 @@ impl Usage {
         add(&mut self.bytes, bytes, (MAX_INPUT_MIB as usize) << 20, Limit::Size)
     }
 
-    pub(super) fn add_objects(&mut self, count: usize) -> Result<(), Limit> {
+    fn add_objects(&mut self, count: usize) -> Result<(), Limit> {
         add(&mut self.objects, count, MAX_OBJECTS, Limit::Objects)
     }
 
@@ -85,9 +119,17 @@ impl OpenNodes {
     /// Adds the next event of the parser to `usage`, and fails if the event exceeds a limit.
     pub(super) fn count(&mut self, event: &Event<'_>, usage: &mut Usage) -> Result<(), Limit> {
         let size = match event {
-            Event::Scalar { value, .. } => NodeSize { nodes: 1, bytes: value.len(), depth: 0 },
+            Event::DocumentStart { .. } => return usage.add_objects(1),
+            Event::Scalar { value, .. } => {
+                let as_key = match &**value {
+                    "items" => Key::Items,
+                    "containers" | "initContainers" => Key::Containers,
+                    _ => Key::Other,
+                };
+                NodeSize { nodes: 1, bytes: value.len(), as_key, ..NodeSize::default() }
+            }
             Event::MappingStart { .. } | Event::SequenceStart { .. } => {
-                NodeSize { nodes: 1, bytes: 0, depth: 1 }
+                NodeSize { nodes: 1, depth: 1, ..NodeSize::default() }
             }
             // An alias inside its own anchor has no size yet. The second pass refuses it.
             Event::Alias { anchor_id, .. } => {
@@ -95,10 +137,9 @@ impl OpenNodes {
                 self.size_by_anchor.get(anchor_id).copied().unwrap_or(unknown)
             }
             Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
-                let (anchor, size) = self.stack.pop().unwrap_or_default();
+                let OpenNode { anchor, size, .. } = self.stack.pop().unwrap_or_default();
                 self.open_anchors -= usize::from(anchor.is_some());
-                self.finish_node(anchor, size);
-                return Ok(());
+                return self.finish_node(anchor, size, usage);
             }
             _ => return Ok(()),
         };
@@ -108,25 +149,47 @@ impl OpenNodes {
         let anchor = event.anchor_id();
         let is_copied = anchor.is_some() || event.is_alias();
         usage.add_nodes(size, self.open_anchors + usize::from(is_copied))?;
-        if matches!(event, Event::MappingStart { .. } | Event::SequenceStart { .. }) {
-            self.open_anchors += usize::from(anchor.is_some());
-            self.stack.push((anchor, size));
-        } else {
-            self.finish_node(anchor, size);
-        }
+        let next = match event {
+            Event::MappingStart { .. } => Child::Key,
+            Event::SequenceStart { .. } => Child::ListEntry,
+            _ => return self.finish_node(anchor, size, usage),
+        };
+        self.open_anchors += usize::from(anchor.is_some());
+        self.stack.push(OpenNode { anchor, next, size });
         Ok(())
     }
 
     /// Adds the size of a complete node to its parent, and saves the size for the node's aliases.
-    fn finish_node(&mut self, anchor: Option<usize>, size: NodeSize) {
+    fn finish_node(
+        &mut self,
+        anchor: Option<usize>,
+        size: NodeSize,
+        usage: &mut Usage,
+    ) -> Result<(), Limit> {
         if let Some(anchor) = anchor {
             self.size_by_anchor.insert(anchor, size);
         }
-        if let Some((_, parent)) = self.stack.last_mut() {
-            parent.nodes += size.nodes;
-            parent.bytes += size.bytes;
-            parent.depth = parent.depth.max(size.depth + 1);
+        let Some(OpenNode { next, size: parent, .. }) = self.stack.last_mut() else {
+            return Ok(());
+        };
+        parent.nodes += size.nodes;
+        parent.bytes += size.bytes;
+        parent.depth = parent.depth.max(size.depth + 1);
+        match next {
+            Child::ValueOf(Key::Items) => usage.add_objects(size.entries)?,
+            Child::ValueOf(Key::Containers) => parent.has_containers = true,
+            _ => parent.has_containers |= size.has_containers,
         }
+        match next {
+            Child::ListEntry => parent.entries += 1,
+            Child::Key => *next = Child::ValueOf(size.as_key),
+            Child::ValueOf(_) => *next = Child::Key,
+        }
+        let is_workload = parent.has_containers && !matches!(next, Child::ListEntry);
+        if usage.limits_workloads && is_workload && parent.nodes > MAX_WORKLOAD_NODES {
+            return Err(Limit::WorkloadNodes);
+        }
+        Ok(())
     }
 }
 
@@ -134,6 +197,12 @@ impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limit = match self {
             Self::Depth => return write!(f, "expected at most {MAX_DEPTH} levels of nesting"),
+            Self::WorkloadNodes => {
+                return write!(
+                    f,
+                    "expected at most {MAX_WORKLOAD_NODES} keys and values in a workload"
+                );
+            }
             Self::Size => format!("{MAX_INPUT_MIB} MiB"),
             Self::Nodes => format!("{MAX_NODES} keys and values"),
             Self::Objects => format!("{MAX_OBJECTS} documents and List items"),
@@ -152,24 +221,64 @@ impl From<Limit> for io::Error {
     }
 }
 
-/// Fails with the limit if `switch` cannot copy this workload.
-pub(crate) fn check_workload_size(workload: &Value) -> Result<(), String> {
-    if count_nodes(workload) > MAX_WORKLOAD_NODES {
-        return Err(format!("expected at most {MAX_WORKLOAD_NODES} keys and values in a workload"));
-    }
-    Ok(())
-}
-
-fn count_nodes(value: &Value) -> usize {
-    1 + match value {
-        Value::Array(entries) => entries.iter().map(count_nodes).sum(),
-        Value::Object(fields) => fields.values().map(|field| 1 + count_nodes(field)).sum(),
-        _ => 0,
-    }
-}
-
 /// Adds `amount` to `used`, and fails with `limit` if the sum is above `max`.
 fn add(used: &mut usize, amount: usize, max: usize, limit: Limit) -> Result<(), Limit> {
     *used = used.saturating_add(amount);
     if *used > max { Err(limit) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_saphyr::granit_parser::Parser;
+
+    use super::*;
+
+    fn count(text: &str, usage: &mut Usage) -> Result<(), Limit> {
+        let mut open_nodes = OpenNodes::default();
+        Parser::new_from_str(text).try_for_each(|event| open_nodes.count(&event.unwrap().0, usage))
+    }
+
+    #[test]
+    fn documents_and_the_entries_of_items_count_as_objects() {
+        for (text, expected) in [
+            ("# a comment", 0),
+            ("a: b\n---\n---\nc: d\n...\ne: f", 4),
+            ("items: [{a: [1, 2, 3]}, {}]\nkind: List", 3),
+            (r#"{"items": [{}, {}]}"#, 3),
+            ("list: &list [{}, {}]\nitems: *list", 3),
+            ("key: &key items\n*key : [{}, {}]", 3),
+            ("<<: {items: [{}, {}]}", 3),
+            ("items: {type: string}", 1),
+            ("a: items\nb: [items, [1, 2]]", 1),
+        ] {
+            let mut usage = Usage::default();
+            count(text, &mut usage).unwrap();
+            assert_eq!(usage.objects, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_limit_on_workloads_applies_to_each_object_with_containers() {
+        // Two halves together exceed the limit.
+        let row = format!("&row [{}]", "1,".repeat(999));
+        let half = format!("[{row}, {}]", "*row,".repeat(MAX_WORKLOAD_NODES / 2000));
+        let pod = "spec: {containers: []}";
+        for (text, is_refused) in [
+            (format!("{{{pod}, a: {half}}}"), false),
+            (format!("{{{pod}, a: {half}, b: {half}}}"), true),
+            (format!("{{a: {half}, b: {half}, spec: {{initContainers: []}}}}"), true),
+            (format!("items: [{{{pod}, a: {half}, b: {half}}}]"), true),
+            (format!("items: [{{{pod}, a: {half}}}, {{{pod}, a: {half}}}]"), false),
+            (format!("{{name: containers, a: {half}, b: {half}}}"), false),
+        ] {
+            let result = count(&text, &mut Usage { limits_workloads: true, ..Usage::default() });
+            match result {
+                Ok(()) => assert!(!is_refused, "{text:.40}"),
+                Err(limit) => {
+                    assert!(is_refused && matches!(limit, Limit::WorkloadNodes), "{limit}")
+                }
+            }
+            count(&text, &mut Usage::default()).unwrap();
+        }
+    }
 }

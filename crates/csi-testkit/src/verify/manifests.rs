@@ -27,6 +27,7 @@ mod running_driver;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use csi_manifests::files::{FileError, InputFile};
 use csi_manifests::input::ManifestFiles;
 use csi_manifests::installation::{ArgumentValidator, Installation};
 use csi_manifests::objects::{invalid_data, kind_and_name};
@@ -76,7 +77,7 @@ impl Manifests {
     /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered. Also
     /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, text: &str) -> io::Result<()> {
-        self.add(None, text)
+        self.read_all(&[InputFile { name: None, text }]).map_err(|failure| failure.error)
     }
 
     /// Adds the objects of one file like [`read`](Self::read), and records the file's name so that
@@ -86,12 +87,14 @@ impl Manifests {
     ///
     /// Fails in the same cases as [`read`](Self::read).
     pub fn read_named(&mut self, name: &str, text: &str) -> io::Result<()> {
-        self.add(Some(name), text)
+        self.read_all(&[InputFile { name: Some(name), text }]).map_err(|failure| failure.error)
     }
 
-    fn add(&mut self, name: Option<&str>, text: &str) -> io::Result<()> {
+    /// Adds several files like [`read`](Self::read), but checks the limits for all of them first.
+    #[doc(hidden)]
+    pub fn read_all(&mut self, files: &[InputFile<'_>]) -> Result<(), FileError> {
         let started = Instant::now();
-        self.input.read(name, text)?;
+        self.input.read(files)?;
         self.took += started.elapsed();
         Ok(())
     }
