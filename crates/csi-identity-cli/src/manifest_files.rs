@@ -14,7 +14,7 @@ const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// or `-` for standard input, which has no name.
 pub(crate) fn read_manifest_files(
     paths: &[PathBuf],
-    add: impl FnOnce(&[InputFile<'_>]) -> Result<(), FileError>,
+    add: impl FnOnce(Vec<InputFile<'_>>) -> Result<(), FileError>,
 ) -> anyhow::Result<()> {
     let cannot_use = |path: Option<&Path>| match path {
         Some(path) => format!("cannot use {}", path.display()),
@@ -37,17 +37,14 @@ pub(crate) fn read_manifest_files(
             Some(file) => read_text(file, MAX_INPUT_MIB)?,
             None => read_pipe(io::stdin())?,
         };
-        size_check.start_file(&text)?;
-        anyhow::Ok(text)
+        anyhow::Ok(size_check.start_file(text)?)
     };
-    let mut texts = Vec::new();
+    let mut input = Vec::new();
     for file in files.iter().map(Option::as_deref) {
         let text = read(file).with_context(|| cannot_use(file))?;
-        texts.push((file.map(Path::to_string_lossy), text));
+        input.push(InputFile { name: file.map(|file| file.display().to_string()), text });
     }
-    let input: Vec<_> =
-        texts.iter().map(|(name, text)| InputFile { name: name.as_deref(), text }).collect();
-    add(&input).map_err(|FileError { index, error }| {
+    add(input).map_err(|FileError { index, error }| {
         anyhow::Error::new(error).context(cannot_use(files[index].as_deref()))
     })
 }

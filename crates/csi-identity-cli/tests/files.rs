@@ -205,14 +205,20 @@ fn input_above_a_limit_is_refused_before_any_object_is_built() {
     // Only building this document shows that the commands cannot use it.
     const KUSTOMIZATION: &str = "resources: [driver.yaml]\n";
     let entries = "1,".repeat(500_000);
-    let workload = format!("---\nspec: {{containers: []}}\nextra: [{entries}]");
-    run_on_files(SWITCH, &[KUSTOMIZATION, &workload])
-        .assert_exit(2, &["1.yaml", "at most 500000 keys and values in a workload"]);
+    let workload = format!("---\nspec: {{containers: []}}\nextra:\n- [{entries}]\n");
+    run_on_files(SWITCH, &[KUSTOMIZATION, &workload]).assert_exit(
+        2,
+        &["1.yaml", "line 2: expected at most 500000 keys and values in a workload"],
+    );
     for command in [SWITCH, VERIFY] {
         run_on_files(command, &[KUSTOMIZATION]).assert_exit(2, &["got a kustomization"]);
         for (text, limit) in [
             (format!("---\n{}{}", "[".repeat(65), "]".repeat(65)), "64 levels"),
-            (format!("---\nitems: [{entries}]"), "500000 documents and List items"),
+            // The scan stops before the syntax error.
+            (
+                format!("---\nitems:\n{}- @", "- 1\n".repeat(500_010)),
+                "500000 documents and List items",
+            ),
         ] {
             run_on_files(command, &[KUSTOMIZATION, &text]).assert_exit(2, &["1.yaml", limit]);
             run_on_files(command, &[KUSTOMIZATION.to_owned() + &text])
@@ -222,11 +228,34 @@ fn input_above_a_limit_is_refused_before_any_object_is_built() {
 }
 
 #[test]
-fn a_crd_without_a_separator_does_not_hide_a_workload_from_the_switch_command() {
-    let joined =
-        DRIVER.replacen("kind: DaemonSet", "kind: CustomResourceDefinition\nkind: DaemonSet", 1);
-    let [joined, clean] = [&joined, DRIVER].map(|text| run_on_files(SWITCH, &[text]));
-    assert_eq!(parse_documents(&joined), parse_documents(&clean));
+fn a_syntax_error_does_not_hide_an_earlier_template_or_kustomization() {
+    for command in [SWITCH, VERIFY] {
+        for (first, hint) in [
+            ("kind: Role\nmetadata:\n  name: '{{ .Release.Name }}'\n", "got a Helm template"),
+            ("resources: [1.yaml]\n", "got a kustomization"),
+        ] {
+            let invalid = "---\npassword: @PASSWORD@";
+            run_on_files(command, &[first, invalid]).assert_exit(2, &["0.yaml", hint]);
+            run_on_files(command, &[first.to_owned() + invalid]).assert_exit(2, &[hint]);
+            run_on_files(command, &[invalid, first]).assert_exit(2, &["0.yaml", "in line 2"]);
+        }
+    }
+}
+
+#[test]
+fn a_rule_reports_a_thousand_findings_that_are_not_accepted_and_counts_the_others() {
+    let maps =
+        (0..1200).map(|index| format!("---\nkind: ConfigMap\nmetadata: {{name: c{index}}}\n"));
+    let text = DRIVER.to_owned() + &maps.collect::<String>();
+    let all = run_on_files(VERIFY, &[&text]);
+    all.assert_exit(1, &["only 1000 findings are shown, and 200 are not"]);
+    assert_eq!(all.json()["findings"].as_array().unwrap().len(), 1000);
+
+    let first = all.json()["findings"][0]["case"].as_str().unwrap().to_owned();
+    let last = first.replace("/c0", "/c1199");
+    let output = run_on_files(&format!("verify --skip={first},{last} --manifests"), &[&text]);
+    output.assert_exit(1, &["ConfigMap/c1000", "and 198 are not"]);
+    assert!(!output.stdout.contains("no finding has the accepted case"));
 }
 
 #[test]

@@ -13,11 +13,11 @@ use crate::yaml::outline::Outline;
 use crate::yaml::{Scan, YamlReader};
 
 /// The content of one YAML or JSON file.
-#[derive(Clone, Copy)]
 pub struct InputFile<'a> {
     /// The name that findings show, or `None` for a text that comes from no file.
-    pub name: Option<&'a str>,
-    pub text: &'a str,
+    pub name: Option<String>,
+    /// The content, which is freed as soon as the file is parsed.
+    pub text: Cow<'a, str>,
 }
 
 /// The reason why one of several files cannot be used.
@@ -28,45 +28,62 @@ pub struct FileError {
     pub error: io::Error,
 }
 
-/// A file that has valid syntax, and is within the limits.
+/// A file that is within the limits.
 pub(crate) struct ScannedFile<'t> {
     text: Cow<'t, str>,
-    /// The length of each document, and the result of its scan. A CRD is not scanned.
+    /// The length of each document, and the result of its scan. A skipped document has no scan.
     documents: Vec<(usize, Option<Scan>)>,
+    /// The error in the document that follows `documents`. It is reported only after parsing the
+    /// earlier documents, which may show its cause: a Helm template or a kustomization.
+    syntax_error: Option<io::Error>,
 }
 
 impl<'t> ScannedFile<'t> {
-    /// Scans the documents of a file, and adds them to `outline`.
+    /// Scans the documents of a file, and adds them to `outline`. Fails only for a limit.
     pub(crate) fn new(
         reader: &mut YamlReader,
-        file: &'t str,
+        file: Cow<'t, str>,
+        is_skipped: fn(&str) -> bool,
         mut outline: Option<&mut Outline>,
     ) -> io::Result<Self> {
         let text = reader.start_file(file)?;
         let mut documents = Vec::new();
+        let mut syntax_error = None;
         for (lines_before, document) in split_documents(&text) {
-            let scan = (!is_crd(document))
-                .then(|| reader.scan(document, lines_before, outline.as_deref_mut()))
-                .transpose()
-                .map_err(|error| prefer_template_error(document, error))?;
-            documents.push((document.len(), scan));
+            if is_skipped(document) {
+                documents.push((document.len(), None));
+                continue;
+            }
+            match reader.scan(document, lines_before, outline.as_deref_mut()) {
+                Ok(scan) => documents.push((document.len(), Some(scan))),
+                Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(error),
+                Err(error) => {
+                    syntax_error = Some(prefer_template_error(document, error));
+                    break;
+                }
+            }
         }
-        Ok(Self { text, documents })
+        Ok(Self { text, documents, syntax_error })
     }
 
-    /// Returns the text and the values of each document. A CRD has no values.
+    /// Passes the text and the values of each document to `add`. A skipped document has no values.
     ///
-    /// Fails for a Helm template or a kustomization. The error names the command that renders it.
-    pub(crate) fn parse(&self) -> impl Iterator<Item = io::Result<(&str, Vec<Value>)>> {
+    /// Fails for invalid YAML, a Helm template or a kustomization.
+    pub(crate) fn parse(self, mut add: impl FnMut(&str, Vec<Value>)) -> io::Result<()> {
         let mut rest = &*self.text;
-        self.documents.iter().map(move |(length, scan)| {
+        for (length, scan) in self.documents {
             let text;
-            (text, rest) = rest.split_at(*length);
-            let Some(scan) = scan else { return Ok((text, Vec::new())) };
-            let values = scan.parse(text).map_err(|error| prefer_template_error(text, error))?;
+            (text, rest) = rest.split_at(length);
+            let values = match scan {
+                Some(scan) => {
+                    scan.parse(text).map_err(|error| prefer_template_error(text, error))?
+                }
+                None => Vec::new(),
+            };
             reject_unrendered(&values)?;
-            Ok((text, values))
-        })
+            add(text, values);
+        }
+        self.syntax_error.map_or(Ok(()), Err)
     }
 }
 
@@ -82,23 +99,20 @@ pub(crate) fn for_each_file<F, T>(
 /// Whether the text of a document is a CustomResourceDefinition (CRD).
 ///
 /// This crate skips CRDs without parsing them, because they are most of the text in a large Helm
-/// chart, and no check needs them. A CRD with a second `kind` is parsed, because it may hide
-/// another object.
-fn is_crd(document: &str) -> bool {
-    const CRD_LINE: &str = "kind: CustomResourceDefinition";
-    let kind_lines = document.lines().filter(|line| line.starts_with("kind:"));
-    // Searching the whole text is much faster than splitting it into lines.
-    document.contains(CRD_LINE) && kind_lines.map(str::trim_end).eq([CRD_LINE])
+/// chart, and no check needs them.
+pub(crate) fn is_crd(document: &str) -> bool {
+    document.lines().any(|line| line.trim_end() == "kind: CustomResourceDefinition")
 }
 
 /// Replaces an error about invalid YAML with a more helpful error if the text is a Helm template.
 fn prefer_template_error(text: &str, error: io::Error) -> io::Error {
     let template_actions = ["{{-", "{{.", "{{ .", "{{ if", "{{ include", "{{ template"];
     let is_template = template_actions.iter().any(|action| text.contains(action));
-    if is_template && error.kind() == io::ErrorKind::InvalidData { template_error() } else { error }
+    if is_template { template_error() } else { error }
 }
 
-/// Fails for a Helm template or a kustomization that is valid YAML.
+/// Fails for a Helm template or a kustomization that is valid YAML. The error names the command that
+/// renders it.
 fn reject_unrendered(documents: &[Value]) -> io::Result<()> {
     if documents.iter().any(is_kustomization) {
         return Err(invalid_data(

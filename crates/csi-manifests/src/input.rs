@@ -10,7 +10,7 @@ use std::{io, iter, ptr};
 use serde_json::Value;
 
 use crate::Location;
-use crate::files::{FileError, InputFile, ScannedFile, for_each_file};
+use crate::files::{FileError, InputFile, ScannedFile, for_each_file, is_crd};
 use crate::objects::{self, entries, kind_and_name, name, namespace};
 use crate::yaml::YamlReader;
 use crate::yaml::outline::{NodeId, Outline, OutlineNode, RepeatedKey};
@@ -81,24 +81,28 @@ impl ManifestFiles {
     ///
     /// Fails if a text is neither YAML nor JSON, is above a limit, or is a Helm template or a
     /// kustomization. No object of that file is added.
-    pub fn read(&mut self, files: &[InputFile<'_>]) -> Result<(), FileError> {
-        let files = for_each_file(files, |file| {
+    pub fn read(&mut self, files: Vec<InputFile<'_>>) -> Result<(), FileError> {
+        // A CRD with a second `kind` is parsed, because it may hide another object.
+        let is_only_crd = |text: &str| {
+            is_crd(text) && text.lines().filter(|line| line.starts_with("kind:")).count() == 1
+        };
+        let files = for_each_file(files, |InputFile { name, text }| {
             let mut outline = Outline::default();
-            let scanned = ScannedFile::new(&mut self.reader, file.text, Some(&mut outline))?;
-            Ok((scanned, SourceFile { name: file.name.map(str::to_owned), outline }))
+            let scanned =
+                ScannedFile::new(&mut self.reader, text, is_only_crd, Some(&mut outline))?;
+            Ok((scanned, Arc::new(SourceFile { name, outline })))
         })?;
-        for_each_file(files, |(scanned, file)| self.add_file(&scanned, &Arc::new(file))).map(drop)
+        for_each_file(files, |(scanned, file)| self.add_file(scanned, &file)).map(drop)
     }
 
-    fn add_file(&mut self, scanned: &ScannedFile<'_>, file: &Arc<SourceFile>) -> io::Result<()> {
+    fn add_file(&mut self, scanned: ScannedFile<'_>, file: &Arc<SourceFile>) -> io::Result<()> {
         let mut roots = Vec::new();
-        for document in scanned.parse() {
-            let (text, values) = document?;
+        scanned.parse(|text, values| {
             let template =
                 text.lines().find_map(|line| line.strip_prefix("# Source: ")).map(Arc::from);
             let maps = values.into_iter().filter(Value::is_object);
             roots.extend(maps.map(|root| (root, template.clone())));
-        }
+        })?;
         for ((root, template), node) in roots.into_iter().zip(file.outline.root_maps()) {
             self.add_document(&SourceDocument { file: file.clone(), template }, root, node);
         }

@@ -85,13 +85,13 @@ impl YamlReader {
     /// # Errors
     ///
     /// Fails if the files together are larger than [`MAX_INPUT_MIB`].
-    pub fn start_file<'t>(&mut self, text: &'t str) -> io::Result<Cow<'t, str>> {
+    pub fn start_file<'t>(&mut self, text: impl Into<Cow<'t, str>>) -> io::Result<Cow<'t, str>> {
+        let text = text.into();
         self.usage.add_file(text.len())?;
-        let text = text.trim_start_matches('\u{feff}');
-        if text.contains("\n\u{feff}") {
-            return Ok(Cow::Owned(text.replace("\n\u{feff}", "\n")));
+        if text.starts_with('\u{feff}') || text.contains("\n\u{feff}") {
+            return Ok(text.trim_start_matches('\u{feff}').replace("\n\u{feff}", "\n").into());
         }
-        Ok(Cow::Borrowed(text))
+        Ok(text)
     }
 
     /// Turns on the limit for each workload, of which `switch` holds several copies.
@@ -141,11 +141,14 @@ impl YamlReader {
                 }
                 _ => ScanFailure::Syntax(error),
             })?;
-            open_nodes
-                .count(&event, &mut self.usage)
-                .map_err(|limit| ScanFailure::AboveLimit { limit, line: span.start.line() })?;
+            let line = span.start.line();
+            open_nodes.count(&event, line, &mut self.usage).map_err(|limit| {
+                let is_about_parent = matches!(limit, Limit::Entries | Limit::WorkloadNodes);
+                let line = if is_about_parent { open_nodes.start_line() } else { line };
+                ScanFailure::AboveLimit { limit, line }
+            })?;
             if let Some(outline) = &mut outline {
-                outline.push(&event, lines_before + span.start.line());
+                outline.push(&event, lines_before + line);
             }
             if is_overflowing_number(&event) {
                 overflowing_numbers.extend(span.start.byte_offset());

@@ -5,7 +5,7 @@ use std::{fmt, io, mem};
 
 use serde_json::Value;
 
-use crate::files::{FileError, InputFile, ScannedFile, for_each_file};
+use crate::files::{FileError, InputFile, ScannedFile, for_each_file, is_crd};
 use crate::objects::{
     entries, invalid_data, is_document_marker, kind_and_name, namespace, objects_in_document,
 };
@@ -48,26 +48,24 @@ impl Documents {
     /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization. Also
     /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
-        self.read_all(&[InputFile { name: None, text: file }]).map_err(|failure| failure.error)
+        let file = InputFile { name: None, text: file.into() };
+        self.read_all(vec![file]).map_err(|failure| failure.error)
     }
 
     /// Adds several files like [`read`](Self::read), but checks the limits for all of them first.
     #[doc(hidden)]
-    pub fn read_all(&mut self, files: &[InputFile<'_>]) -> Result<(), FileError> {
+    pub fn read_all(&mut self, files: Vec<InputFile<'_>>) -> Result<(), FileError> {
         self.reader.limit_workloads();
-        let files =
-            for_each_file(files, |file| ScannedFile::new(&mut self.reader, file.text, None))?;
-        for_each_file(files, |file| self.add_file(&file)).map(drop)
+        let files = for_each_file(files, |file| {
+            ScannedFile::new(&mut self.reader, file.text, is_crd, None)
+        })?;
+        for_each_file(files, |file| file.parse(|text, values| self.add(text, values))).map(drop)
     }
 
-    fn add_file(&mut self, file: &ScannedFile<'_>) -> io::Result<()> {
-        for document in file.parse() {
-            let (text, values) = document?;
-            let mut document = Document { text: text.to_owned(), values };
-            self.objects.extend(document.places().map(Value::take));
-            self.documents.push(document);
-        }
-        Ok(())
+    fn add(&mut self, text: &str, values: Vec<Value>) {
+        let mut document = Document { text: text.to_owned(), values };
+        self.objects.extend(document.places().map(Value::take));
+        self.documents.push(document);
     }
 
     /// Returns the objects in the documents, with each List replaced by its items.

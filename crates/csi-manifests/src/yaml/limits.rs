@@ -1,7 +1,7 @@
 //! Counts the size of YAML from the parser's events, and refuses input that would take too much
 //! memory. A *node* is a key, a value, a map or a list.
 //!
-//! With these limits, `switch` and `verify --manifests` fit into 1 GiB.
+//! The limits are chosen so that `switch` and `verify --manifests` fit into 1 GiB.
 //! `docs/reference/configuration.md` lists them for users.
 
 use std::collections::HashMap;
@@ -11,7 +11,11 @@ use serde_saphyr::granit_parser::Event;
 
 /// The limit on the size of all files together. An export of a whole cluster can be large.
 pub const MAX_INPUT_MIB: u32 = 64;
-const MAX_NODES: usize = 6_000_000;
+const MAX_NODES: usize = 5_000_000;
+/// The limit on one map or list, which takes twice its memory while it grows.
+const MAX_ENTRIES: usize = 1_000_000;
+/// The limit on all containers. For each sidecar, `switch` may add kilobytes of RBAC rules.
+const MAX_CONTAINERS: usize = 100_000;
 /// The limit on the documents, and on the entries of lists with the key `items`. The first pass
 /// cannot tell a List from another object, because the kind may follow the items.
 const MAX_OBJECTS: usize = 500_000;
@@ -27,6 +31,8 @@ const MAX_COPIED_MIB: usize = 32;
 pub enum Limit {
     Size,
     Nodes,
+    Entries,
+    Containers,
     Objects,
     Depth,
     WorkloadNodes,
@@ -40,6 +46,7 @@ pub(super) struct Usage {
     pub(super) limits_workloads: bool,
     bytes: usize,
     objects: usize,
+    containers: usize,
     /// All nodes so far, including those that aliases repeat.
     nodes: usize,
     copied_nodes: usize,
@@ -59,6 +66,7 @@ pub(super) struct OpenNodes {
 #[derive(Default)]
 struct OpenNode {
     anchor: Option<usize>,
+    line: usize,
     next: Child,
     /// The size so far.
     size: NodeSize,
@@ -68,9 +76,11 @@ struct OpenNode {
 #[derive(Clone, Copy, Default)]
 enum Child {
     #[default]
-    ListEntry,
+    Root,
     Key,
     ValueOf(Key),
+    /// An entry of a list, with the key of that list.
+    EntryOf(Key),
 }
 
 /// What a text means as the key of a map.
@@ -78,6 +88,9 @@ enum Child {
 enum Key {
     Items,
     Containers,
+    Merge,
+    /// A key in base64, which may be any of the other keys.
+    Encoded,
     #[default]
     Other,
 }
@@ -89,9 +102,10 @@ struct NodeSize {
     bytes: usize,
     /// The levels of nested maps and lists.
     depth: usize,
-    /// The length of a list, or 0 for any other node.
+    /// The number of entries in a map or list.
     entries: usize,
-    /// Whether the key `containers` is below the node, other than in the items of a List.
+    is_list: bool,
+    /// Whether the key `containers` is below the node. A map ignores the keys in its lists.
     has_containers: bool,
     /// The meaning of the node if it is used as a key.
     as_key: Key,
@@ -106,6 +120,18 @@ impl Usage {
         add(&mut self.objects, count, MAX_OBJECTS, Limit::Objects)
     }
 
+    /// Counts entries of a list with this key.
+    fn add_entries(&mut self, key: Key, count: usize) -> Result<(), Limit> {
+        match key {
+            Key::Items => self.add_objects(count),
+            Key::Containers => add(&mut self.containers, count, MAX_CONTAINERS, Limit::Containers),
+            Key::Encoded => {
+                self.add_entries(Key::Items, count).and(self.add_entries(Key::Containers, count))
+            }
+            Key::Merge | Key::Other => Ok(()),
+        }
+    }
+
     /// Counts nodes, of which anchors and aliases make this number of copies.
     fn add_nodes(&mut self, size: NodeSize, copies: usize) -> Result<(), Limit> {
         add(&mut self.copied_nodes, size.nodes * copies, MAX_COPIED_NODES, Limit::CopiedNodes)?;
@@ -117,19 +143,28 @@ impl Usage {
 
 impl OpenNodes {
     /// Adds the next event of the parser to `usage`, and fails if the event exceeds a limit.
-    pub(super) fn count(&mut self, event: &Event<'_>, usage: &mut Usage) -> Result<(), Limit> {
+    pub(super) fn count(
+        &mut self,
+        event: &Event<'_>,
+        line: usize,
+        usage: &mut Usage,
+    ) -> Result<(), Limit> {
         let size = match event {
             Event::DocumentStart { .. } => return usage.add_objects(1),
-            Event::Scalar { value, .. } => {
+            Event::Scalar { value, tag, .. } => {
                 let as_key = match &**value {
                     "items" => Key::Items,
                     "containers" | "initContainers" => Key::Containers,
+                    "<<" => Key::Merge,
                     _ => Key::Other,
                 };
+                let is_encoded = tag.as_ref().is_some_and(|tag| tag.suffix().ends_with("binary"));
+                let as_key = if is_encoded { Key::Encoded } else { as_key };
                 NodeSize { nodes: 1, bytes: value.len(), as_key, ..NodeSize::default() }
             }
             Event::MappingStart { .. } | Event::SequenceStart { .. } => {
-                NodeSize { nodes: 1, depth: 1, ..NodeSize::default() }
+                let is_list = matches!(event, Event::SequenceStart { .. });
+                NodeSize { nodes: 1, depth: 1, is_list, ..NodeSize::default() }
             }
             // An alias inside its own anchor has no size yet. The second pass refuses it.
             Event::Alias { anchor_id, .. } => {
@@ -149,14 +184,27 @@ impl OpenNodes {
         let anchor = event.anchor_id();
         let is_copied = anchor.is_some() || event.is_alias();
         usage.add_nodes(size, self.open_anchors + usize::from(is_copied))?;
-        let next = match event {
-            Event::MappingStart { .. } => Child::Key,
-            Event::SequenceStart { .. } => Child::ListEntry,
+        let role = self.stack.last().map(|parent| parent.next).unwrap_or_default();
+        match role {
+            Child::EntryOf(key) => usage.add_entries(key, 1)?,
+            // Only an alias already has entries.
+            Child::ValueOf(key) if size.is_list => usage.add_entries(key, size.entries)?,
+            _ => {}
+        }
+        let next = match (event, role) {
+            (Event::MappingStart { .. }, _) => Child::Key,
+            (Event::SequenceStart { .. }, Child::ValueOf(key)) => Child::EntryOf(key),
+            (Event::SequenceStart { .. }, _) => Child::EntryOf(Key::Other),
             _ => return self.finish_node(anchor, size, usage),
         };
         self.open_anchors += usize::from(anchor.is_some());
-        self.stack.push(OpenNode { anchor, next, size });
+        self.stack.push(OpenNode { anchor, line, next, size });
         Ok(())
+    }
+
+    /// Returns the line in which the innermost open map or list starts.
+    pub(super) fn start_line(&self) -> usize {
+        self.stack.last().map_or(1, |node| node.line)
     }
 
     /// Adds the size of a complete node to its parent, and saves the size for the node's aliases.
@@ -164,7 +212,7 @@ impl OpenNodes {
         &mut self,
         anchor: Option<usize>,
         size: NodeSize,
-        usage: &mut Usage,
+        usage: &Usage,
     ) -> Result<(), Limit> {
         if let Some(anchor) = anchor {
             self.size_by_anchor.insert(anchor, size);
@@ -175,17 +223,21 @@ impl OpenNodes {
         parent.nodes += size.nodes;
         parent.bytes += size.bytes;
         parent.depth = parent.depth.max(size.depth + 1);
-        match next {
-            Child::ValueOf(Key::Items) => usage.add_objects(size.entries)?,
-            Child::ValueOf(Key::Containers) => parent.has_containers = true,
-            _ => parent.has_containers |= size.has_containers,
+        parent.has_containers |= match next {
+            Child::ValueOf(Key::Containers | Key::Encoded) => true,
+            // An object that has a list of workloads is not a workload itself.
+            Child::ValueOf(Key::Items | Key::Other) if size.is_list => false,
+            _ => size.has_containers,
+        };
+        if !matches!(next, Child::Key) {
+            add(&mut parent.entries, 1, MAX_ENTRIES, Limit::Entries)?;
         }
-        match next {
-            Child::ListEntry => parent.entries += 1,
-            Child::Key => *next = Child::ValueOf(size.as_key),
-            Child::ValueOf(_) => *next = Child::Key,
-        }
-        let is_workload = parent.has_containers && !matches!(next, Child::ListEntry);
+        *next = match *next {
+            Child::Key => Child::ValueOf(size.as_key),
+            Child::ValueOf(_) => Child::Key,
+            entry => entry,
+        };
+        let is_workload = parent.has_containers && !parent.is_list;
         if usage.limits_workloads && is_workload && parent.nodes > MAX_WORKLOAD_NODES {
             return Err(Limit::WorkloadNodes);
         }
@@ -195,23 +247,23 @@ impl OpenNodes {
 
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let limit = match self {
-            Self::Depth => return write!(f, "expected at most {MAX_DEPTH} levels of nesting"),
-            Self::WorkloadNodes => {
-                return write!(
-                    f,
-                    "expected at most {MAX_WORKLOAD_NODES} keys and values in a workload"
-                );
-            }
-            Self::Size => format!("{MAX_INPUT_MIB} MiB"),
-            Self::Nodes => format!("{MAX_NODES} keys and values"),
-            Self::Objects => format!("{MAX_OBJECTS} documents and List items"),
+        const ALL: &str = "in the whole input";
+        f.write_str("expected at most ")?;
+        match self {
+            Self::Size => write!(f, "{MAX_INPUT_MIB} MiB {ALL}"),
+            Self::Nodes => write!(f, "{MAX_NODES} keys and values {ALL}"),
+            Self::Entries => write!(f, "{MAX_ENTRIES} entries in a map or list"),
+            Self::Containers => write!(f, "{MAX_CONTAINERS} containers {ALL}"),
+            Self::Objects => write!(f, "{MAX_OBJECTS} documents and List items {ALL}"),
+            Self::Depth => write!(f, "{MAX_DEPTH} levels of nesting"),
+            Self::WorkloadNodes => write!(f, "{MAX_WORKLOAD_NODES} keys and values in a workload"),
             Self::CopiedNodes => {
-                format!("{MAX_COPIED_NODES} keys and values in anchors and aliases")
+                write!(f, "{MAX_COPIED_NODES} keys and values in anchors and aliases {ALL}")
             }
-            Self::CopiedText => format!("{MAX_COPIED_MIB} MiB of text in anchors and aliases"),
-        };
-        write!(f, "expected at most {limit} in the whole input")
+            Self::CopiedText => {
+                write!(f, "{MAX_COPIED_MIB} MiB of text in anchors and aliases {ALL}")
+            }
+        }
     }
 }
 
@@ -235,7 +287,8 @@ mod tests {
 
     fn count(text: &str, usage: &mut Usage) -> Result<(), Limit> {
         let mut open_nodes = OpenNodes::default();
-        Parser::new_from_str(text).try_for_each(|event| open_nodes.count(&event.unwrap().0, usage))
+        Parser::new_from_str(text)
+            .try_for_each(|event| open_nodes.count(&event.unwrap().0, 1, usage))
     }
 
     #[test]
@@ -248,12 +301,39 @@ mod tests {
             ("list: &list [{}, {}]\nitems: *list", 3),
             ("key: &key items\n*key : [{}, {}]", 3),
             ("<<: {items: [{}, {}]}", 3),
+            ("!!binary aXRlbXM=: [{}, {}]", 3),
             ("items: {type: string}", 1),
             ("a: items\nb: [items, [1, 2]]", 1),
         ] {
             let mut usage = Usage::default();
             count(text, &mut usage).unwrap();
             assert_eq!(usage.objects, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_containers_of_all_pods_count_together() {
+        let text =
+            "containers: &list [{}, {}]\nb: {initContainers: *list, c: [1], containers: {d: e}}";
+        let mut usage = Usage { containers: MAX_CONTAINERS - 8, ..Usage::default() };
+        count(text, &mut usage).unwrap();
+        count(text, &mut usage).unwrap();
+        assert!(matches!(count("containers: [{}]", &mut usage), Err(Limit::Containers)));
+    }
+
+    #[test]
+    fn a_map_and_a_list_can_have_exactly_the_limit_of_entries() {
+        for (text, entry_count) in [("[a, [b, c]]", 2), ("{a: b, c: {d: e}, f: g}", 3)] {
+            for (free, is_refused) in [(entry_count, false), (entry_count - 1, true)] {
+                let mut open_nodes = OpenNodes::default();
+                let result = Parser::new_from_str(text).try_for_each(|event| {
+                    if let [root] = &mut open_nodes.stack[..] {
+                        root.size.entries = root.size.entries.max(MAX_ENTRIES - free);
+                    }
+                    open_nodes.count(&event.unwrap().0, 1, &mut Usage::default())
+                });
+                assert_eq!(matches!(result, Err(Limit::Entries)), is_refused, "{text}");
+            }
         }
     }
 
@@ -269,6 +349,9 @@ mod tests {
             (format!("{{a: {half}, b: {half}, spec: {{initContainers: []}}}}"), true),
             (format!("items: [{{{pod}, a: {half}, b: {half}}}]"), true),
             (format!("items: [{{{pod}, a: {half}}}, {{{pod}, a: {half}}}]"), false),
+            (format!("objects: [{{{pod}, a: {half}}}, {{{pod}, a: {half}}}]"), false),
+            (format!("{{<<: [{{{pod}}}], a: {half}, b: {half}}}"), true),
+            (format!("{{!!binary Y29udGFpbmVycw==: [], a: {half}, b: {half}}}"), true),
             (format!("{{name: containers, a: {half}, b: {half}}}"), false),
         ] {
             let result = count(&text, &mut Usage { limits_workloads: true, ..Usage::default() });

@@ -77,7 +77,8 @@ impl Manifests {
     /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered. Also
     /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, text: &str) -> io::Result<()> {
-        self.read_all(&[InputFile { name: None, text }]).map_err(|failure| failure.error)
+        self.read_all(vec![InputFile { name: None, text: text.into() }])
+            .map_err(|failure| failure.error)
     }
 
     /// Adds the objects of one file like [`read`](Self::read), and records the file's name so that
@@ -87,12 +88,13 @@ impl Manifests {
     ///
     /// Fails in the same cases as [`read`](Self::read).
     pub fn read_named(&mut self, name: &str, text: &str) -> io::Result<()> {
-        self.read_all(&[InputFile { name: Some(name), text }]).map_err(|failure| failure.error)
+        let file = InputFile { name: Some(name.to_owned()), text: text.into() };
+        self.read_all(vec![file]).map_err(|failure| failure.error)
     }
 
     /// Adds several files like [`read`](Self::read), but checks the limits for all of them first.
     #[doc(hidden)]
-    pub fn read_all(&mut self, files: &[InputFile<'_>]) -> Result<(), FileError> {
+    pub fn read_all(&mut self, files: Vec<InputFile<'_>>) -> Result<(), FileError> {
         let started = Instant::now();
         self.input.read(files)?;
         self.took += started.elapsed();
@@ -155,10 +157,9 @@ pub fn check_with_notes(
         if options.skip.iter().any(|entry| entry.eq_ignore_ascii_case(rule.id)) {
             continue;
         }
-        let mut findings = RuleFindings::default();
+        let mut findings = RuleFindings::new(accepted_cases(&options.skip, rule));
         (check.test)(&installation, &mut findings);
-        let accepted = accepted_cases(&options.skip, rule);
-        rows.push(findings.into_row(rule, &accepted, &locate, &mut notes));
+        rows.push(findings.into_row(rule, &locate, &mut notes));
     }
     let took = manifests.took + started.elapsed();
     Ok((Report { plugin: installation.title(), rows, strict: false, took }, notes))
@@ -166,11 +167,11 @@ pub fn check_with_notes(
 
 /// Returns the names of the findings of `rule` that the user has suppressed. Each is the part after
 /// the colon in an entry of [`Options::skip`], such as `CSI-ID-301:Deployment/controller/leases`.
-fn accepted_cases<'a>(skip: &'a [String], rule: &Rule) -> Vec<&'a str> {
+fn accepted_cases(skip: &[String], rule: &Rule) -> Vec<String> {
     skip.iter()
         .filter_map(|entry| entry.split_once(':'))
         .filter(|(id, _)| id.eq_ignore_ascii_case(rule.id))
-        .map(|(_, case)| case)
+        .map(|(_, case)| case.to_owned())
         .collect()
 }
 

@@ -15,6 +15,10 @@ use crate::verify::report::NOT_APPLICABLE;
 use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
 use csi_manifests::objects::kind_and_name;
 
+/// The limit on the findings of a rule, and on its gaps. Each takes some kilobytes in a report, but
+/// can take only a few bytes in a file.
+const MAX_REPORTED: usize = 1000;
+
 /// The details of one finding in the manifests: the name by which `--skip` can suppress the
 /// finding, its location in the YAML, and its fix. `Display` shows the name.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +45,12 @@ pub(super) struct FindingCase {
 pub(super) struct RuleFindings {
     /// The findings of the rule, each with its `--skip` name and location, and its message.
     failed: Vec<(FindingCase, String)>,
+    /// The number of findings that did not fit into `failed`.
+    omitted_count: usize,
+    /// The names of the findings that the user has suppressed with `--skip`.
+    accepted: Vec<String>,
+    /// The entries of `accepted` that no finding has had so far.
+    unused: Vec<String>,
     /// The reasons why the rule could not test some objects.
     gaps: BTreeSet<String>,
     /// Whether at least one object has passed the rule.
@@ -123,6 +133,11 @@ impl fmt::Display for FindingCase {
 }
 
 impl RuleFindings {
+    /// `accepted` has the names of the findings that the user has suppressed with `--skip`.
+    pub(super) fn new(accepted: Vec<String>) -> Self {
+        Self { unused: accepted.clone(), accepted, ..Self::default() }
+    }
+
     /// Records that an object has passed the rule.
     pub(super) fn pass(&mut self) {
         self.has_passed = true;
@@ -130,7 +145,15 @@ impl RuleFindings {
 
     /// Records a finding.
     pub(super) fn fail(&mut self, case: FindingCase, message: impl Into<String>) {
-        self.failed.push((case, message.into()));
+        let name = case.to_string();
+        if self.accepted.contains(&name) {
+            self.unused.retain(|entry| *entry != name);
+            self.gaps.insert(format!("the finding {name} is accepted"));
+        } else if self.failed.len() < MAX_REPORTED {
+            self.failed.push((case, message.into()));
+        } else {
+            self.omitted_count += 1;
+        }
     }
 
     /// Records a finding if `is_wrong` is true, and a pass otherwise.
@@ -140,31 +163,28 @@ impl RuleFindings {
 
     /// Records why the rule could not test an object.
     pub(super) fn not_tested(&mut self, reason: impl Into<String>) {
-        self.gaps.insert(reason.into());
+        if self.gaps.len() < MAX_REPORTED {
+            self.gaps.insert(reason.into());
+        }
     }
 
     /// Returns the rule's result for the report. Adds the rule's findings to `notes`, and also the
     /// reasons why some objects could not be tested.
     ///
-    /// `accepted` has the names of the findings that the user has suppressed with `--skip`. The
-    /// result warns about a name that matches no finding, because the name is misspelled or no
-    /// longer needed. The rule passes only if it could test every object that it applies to.
+    /// The result warns about an accepted name that matches no finding, because the name is
+    /// misspelled or no longer needed. The rule passes only if it could test every object that it
+    /// applies to.
     pub(super) fn into_row(
         mut self,
         rule: &'static Rule,
-        accepted: &[&str],
         locate: impl Fn(&[*const Value], bool) -> Option<Location>,
         notes: &mut Notes,
     ) -> Row {
-        let mut unused = accepted.to_vec();
         let mut reported = HashSet::new();
         let mut findings = Vec::new();
         for (case, message) in self.failed {
             let name = case.to_string();
-            unused.retain(|entry| *entry != name);
-            if accepted.contains(&name.as_str()) {
-                self.gaps.insert(format!("the finding {name} is accepted"));
-            } else if reported.insert((
+            if reported.insert((
                 name.clone(),
                 message.clone(),
                 case.value_addresses.first().copied(),
@@ -180,10 +200,15 @@ impl RuleFindings {
                 });
             }
         }
-        let remark = if unused.is_empty() {
+        if self.omitted_count > 0 {
+            let count = self.omitted_count;
+            self.gaps
+                .insert(format!("only {MAX_REPORTED} findings are shown, and {count} are not"));
+        }
+        let remark = if self.unused.is_empty() {
             None
         } else {
-            Some(format!("no finding has the accepted case {}", unused.join(" or ")))
+            Some(format!("no finding has the accepted case {}", self.unused.join(" or ")))
         };
         let gaps: Vec<_> = self.gaps.into_iter().chain(remark.clone()).collect();
         let result = if let Some(mut row) = Row::from_findings(&findings, "; ") {
