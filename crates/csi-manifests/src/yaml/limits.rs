@@ -358,7 +358,7 @@ mod tests {
             match result {
                 Ok(()) => assert!(!is_refused, "{text:.40}"),
                 Err(limit) => {
-                    assert!(is_refused && matches!(limit, Limit::WorkloadNodes), "{limit}")
+                    assert!(is_refused && matches!(limit, Limit::WorkloadNodes), "{limit}");
                 }
             }
             count(&text, &mut Usage::default()).unwrap();
