@@ -243,6 +243,21 @@ fn a_syntax_error_does_not_hide_an_earlier_template_or_kustomization() {
 }
 
 #[test]
+fn switch_command_keeps_the_text_of_a_crd_that_lacks_its_separator() {
+    let crd = "kind: CustomResourceDefinition\nspec: {group: acme.io}\n";
+    let joined = DRIVER.replacen("kind: DaemonSet", &format!("{crd}kind: DaemonSet"), 1);
+    let output = run_on_files(SWITCH, &[joined]);
+    assert!(output.code == 0 && output.stdout.contains(crd), "{output:#?}");
+}
+
+#[test]
+fn the_limit_on_list_items_names_the_line_of_the_first_item_above_it() {
+    // The document itself is one object, and the items start in line 2.
+    let list = format!("items:\n{}", "- 1\n".repeat(500_010));
+    run_on_files(VERIFY, &[list]).assert_exit(2, &["line 500001: expected at most 500000"]);
+}
+
+#[test]
 fn a_rule_reports_a_thousand_findings_that_are_not_accepted_and_counts_the_others() {
     let maps =
         (0..1200).map(|index| format!("---\nkind: ConfigMap\nmetadata: {{name: c{index}}}\n"));
