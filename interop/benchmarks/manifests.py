@@ -20,8 +20,8 @@ RBAC = "apiVersion: rbac.authorization.k8s.io/v1"
 PAGE = """\
 ## Large manifests
 
-`interop/bench --manifests` measures `switch` and `verify --manifests`, with no comparison. Each input has one driver and many
-other objects. It is measured at {factor} times its first size too, where it may take at most {limit} times the CPU time.
+`interop/bench --manifests` measures `switch` and `verify --manifests`, with no comparison. Each input has a driver and many
+more objects. It is measured at {factor} times its first size too, where it may take at most {limit} times the CPU time.
 
 | input | larger size | command | CPU time | growth of the CPU time | peak memory |
 | --- | --- | --- | --- | --- | --- |
@@ -58,10 +58,15 @@ def users(count: int) -> str:
     return binding + "subjects:\n" + "".join(map(subject.format, range(count)))
 
 
+def drivers(count: int) -> str:
+    return "---\n".join(DRIVER.replace("acme", f"acme-{index}") for index in range(count))
+
+
 INPUTS: dict[str, tuple[Callable[[int], str], int]] = {
     "a List whose objects have the label `commit: 1234e567`": (commit_labels, 2000),
     "a Role and a RoleBinding of one name in each namespace": (namespaces, 1000),
     "one binding with many users": (users, 4000),
+    "many drivers": (drivers, 150),
 }
 
 

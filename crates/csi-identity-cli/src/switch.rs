@@ -114,7 +114,7 @@ impl SwitchCommand {
             SwitchFormat::Kustomize => switch::Format::Kustomize,
         };
         let summary = switch::switch(documents, &options, &agent_argument_validator())?;
-        Ok([warnings, summary].concat())
+        Ok(warnings.into_iter().chain(summary).collect())
     }
 }
 

@@ -274,6 +274,26 @@ fn a_rule_reports_a_thousand_findings_that_are_not_accepted_and_counts_the_other
 }
 
 #[test]
+fn a_repeated_finding_does_not_count_towards_the_thousand() {
+    let sidecar = DRIVER.lines().find(|line| line.contains("name: attacher")).unwrap();
+    let faulty = sidecar.replace("-leader-election", "-leader-election, --turbo") + "\n";
+    let output = run_on_files(VERIFY, &[DRIVER.replace(sidecar, &faulty.repeat(1100))]);
+    output.assert_exit(1, &["turbo"]);
+    assert!(!output.stdout.contains("findings are shown"), "{output:#?}");
+}
+
+#[test]
+fn a_rule_says_that_it_omits_reasons_for_untested_objects() {
+    let drivers = (0..1200).map(|index| {
+        format!(
+            "---\napiVersion: storage.k8s.io/v1\nkind: CSIDriver\nmetadata: {{name: d{index}.io}}\n"
+        )
+    });
+    let output = run_on_files(VERIFY, &[DRIVER.to_owned() + &drivers.collect::<String>()]);
+    assert!(output.stdout.contains("reasons after the first 1000 are not shown"));
+}
+
+#[test]
 fn many_repeated_keys_neither_fill_the_report_nor_hide_a_missing_separator() {
     let map = "kind: ConfigMap\napiVersion: v1\nmetadata: {name: a}\ndata:\n";
     let repeated: String =
@@ -319,19 +339,61 @@ fn each_reader_names_the_reason_for_a_refusal_and_quotes_no_secret() {
     assert!(!output.stderr.contains("hunter2"), "{output:#?}");
 }
 
+#[test]
+fn switch_command_refuses_more_sidecars_than_its_limit() {
+    let sidecars = "{image: csi-attacher:v4.13.1},".repeat(1000);
+    let first = format!("- {{kind: Pod, spec: {{containers: &all [{sidecars}]}}}}\n");
+    let others = "- {kind: Pod, spec: {containers: *all}}\n".repeat(100);
+    run_on_files(SWITCH, &[format!("items:\n{first}{others}")])
+        .assert_exit(2, &["at most 100000 sidecars in the whole input, got 101000"]);
+}
+
+/// Runs a command with a limit on its data, and expects success.
+#[cfg(target_os = "linux")]
+#[track_caller]
+fn assert_fits_into(max_kib: usize, command: &str, manifests: &str) {
+    let directory = temp_dir();
+    fs::write(directory.path().join("0.yaml"), manifests).unwrap();
+    // The limit includes what the program needs without any input.
+    let script = format!("ulimit -d {} && exec \"$0\" {command} 0.yaml", max_kib + 12_000);
+    let mut shell = isolated_command("sh");
+    let output =
+        shell.args(["-c", &script]).arg(binary_path()).current_dir(&directory).output().unwrap();
+    assert!(output.status.success(), "{:.1000}", String::from_utf8_lossy(&output.stderr));
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn switch_command_needs_at_most_twenty_times_the_size_of_its_input() {
     let labels = "{app.kubernetes.io/name: example, app.kubernetes.io/part-of: shop}";
     let list =
         list_with_driver(&String::from_iter((0..12_000).map(|index| config_map(index, labels))));
-    let directory = temp_dir();
-    fs::write(directory.path().join("list.yaml"), &list).unwrap();
-    // The limit on data includes what the program needs without any input.
-    let max_kib = 20 * list.len() / 1024 + 12_000;
-    let script = format!("ulimit -d {max_kib} && exec \"$0\" {SWITCH} list.yaml");
-    let mut shell = isolated_command("sh");
-    let output =
-        shell.args(["-c", &script]).arg(binary_path()).current_dir(&directory).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_fits_into(20 * list.len() / 1024, SWITCH, &list);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn switch_command_needs_at_most_seven_kilobytes_for_a_sidecar_that_lacks_all_permissions() {
+    const COUNT: usize = 1500;
+    let mut text = "kind: ClusterRole\nmetadata: {name: a}\n---\nkind: ClusterRoleBinding\n\
+        roleRef: {kind: ClusterRole, name: a}\nsubjects: [{kind: ServiceAccount, name: default}]\n"
+        .to_owned();
+    for index in 0..COUNT {
+        text += &format!(
+            "---\nkind: Pod\nmetadata: {{name: p{index}, namespace: a}}\n\
+             spec: {{containers: [{{name: a, image: csi-provisioner:v6.4.1}}]}}\n"
+        );
+    }
+    assert_fits_into(7 * COUNT, SWITCH, &text);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn variables_that_repeat_each_other_do_not_fill_the_memory() {
+    let env = format!("{{name: A, value: x}}{}", ", {name: A, value: $(A)$(A)}".repeat(16));
+    let container = format!("{{name: a, env: [{env}], args: [{}]}}", "$(A),".repeat(2000));
+    let pod = format!("{{apiVersion: v1, kind: Pod, spec: {{containers: [{container}]}}}}");
+    for command in [SWITCH, VERIFY] {
+        assert_fits_into(10_000, command, &format!("{DRIVER}---\n{pod}"));
+    }
 }

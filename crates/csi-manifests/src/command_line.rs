@@ -3,8 +3,6 @@
 //! A value is *hidden* if it cannot be read from the manifests, for example because it comes from a
 //! ConfigMap or a Secret.
 
-use std::collections::BTreeMap;
-
 use crate::sidecars::Flag;
 use crate::sidecars::go::{self, Argument, Syntax, boolean};
 
@@ -78,7 +76,7 @@ impl ContainerFlags {
     /// manifests, such as a value from a ConfigMap. If that text could be the name of a flag, the
     /// values of all flags count as unknown.
     pub fn parse(arguments: &[String], syntax: Syntax) -> Self {
-        let (values, positional_words) = go::split_command_line(arguments, syntax);
+        let (mut values, positional_words) = go::split_command_line(arguments, syntax);
         let has_hidden_flag = values.iter().any(|flag| flag.name.contains(HIDDEN));
         let has_hidden_word = positional_words
             .iter()
@@ -87,6 +85,7 @@ impl ContainerFlags {
         if has_hidden_flag || has_hidden_word {
             return Self::hidden();
         }
+        values.shrink_to_fit();
         Self { values, is_hidden: false }
     }
 
@@ -156,45 +155,10 @@ impl ContainerFlags {
     }
 }
 
-/// Replaces each `$(NAME)` in a text with the value of that variable, as the kubelet does.
-///
-/// A reference to an undefined variable stays unchanged, unless the container has `envFrom`, which
-/// may define the variable. The reference then becomes [`HIDDEN`], the placeholder for an unknown
-/// value.
-pub fn expand_variables(
-    text: &str,
-    variables: &BTreeMap<&str, String>,
-    has_env_from: bool,
-) -> String {
-    // The size is limited, because the values grow exponentially if each variable refers several
-    // times to the previous variable.
-    const MAX_EXPANDED_BYTES: usize = 128 << 10;
-    let mut expanded = String::new();
-    let mut rest = text;
-    while let Some((before_dollar, after_dollar)) = rest.split_once('$') {
-        expanded += before_dollar;
-        let reference = after_dollar.strip_prefix('(').and_then(|inner| inner.split_once(')'));
-        if let Some((name, after_reference)) = reference {
-            match variables.get(name) {
-                Some(value) => expanded += value,
-                None if has_env_from => expanded += HIDDEN,
-                None => expanded += &format!("$({name})"),
-            }
-            rest = after_reference;
-        } else {
-            // `$$` is an escaped dollar sign, so the second sign is skipped.
-            expanded.push('$');
-            rest = after_dollar.strip_prefix('$').unwrap_or(after_dollar);
-        }
-        if expanded.len() > MAX_EXPANDED_BYTES {
-            return HIDDEN.to_owned();
-        }
-    }
-    expanded + rest
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -235,17 +199,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn env_variable_references_in_container_arguments_are_expanded_as_the_kubelet_does() {
-        let variables = BTreeMap::from([("A", "x".to_owned())]);
-        for (text, expected) in
-            [("$(A)/$(A)", "x/x"), ("$$(A)", "$(A)"), ("$(B)", "$(B)"), ("$A $(A", "$A $(A")]
-        {
-            assert_eq!(expand_variables(text, &variables, false), expected);
-        }
-        assert_eq!(expand_variables("$(A)$(B)", &variables, true), format!("x{HIDDEN}"));
-    }
-
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
@@ -262,12 +215,6 @@ mod tests {
             for (name, value) in last_values {
                 prop_assert_eq!(parsed.get(name), Setting::Given(value));
             }
-        }
-
-        #[test]
-        fn doubling_each_dollar_sign_in_a_container_argument_prevents_variable_expansion(text in "[$()Aé]{0,12}") {
-            let variables = BTreeMap::from([("A", "x".to_owned())]);
-            prop_assert_eq!(expand_variables(&text.replace('$', "$$"), &variables, true), text);
         }
     }
 }

@@ -120,8 +120,9 @@ impl<'a> Installation<'a> {
     /// A pod without sidecars counts if the manifests have a CSIDriver and the pod mentions the
     /// kubelet's `plugins_registry`, because a driver can register itself.
     pub fn has_driver_pod(&self) -> bool {
-        let registers_itself =
-            |workload: &Workload<'_>| workload.mentioned_words().contains("plugins_registry");
+        let registers_itself = |workload: &Workload<'_>| {
+            workload.mentioned_words().any(|word| word == "plugins_registry")
+        };
         !self.workloads.is_empty()
             || (self.objects.has_kind("CSIDriver")
                 && self.other_workloads.iter().any(registers_itself))
@@ -277,11 +278,14 @@ fn find_driver_names<'a>(
 ) -> Vec<&'a str> {
     let mut names: Vec<_> = of_kind(objects, "CSIDriver").map(name).collect();
     let mut known_names: HashSet<_> = names.iter().copied().collect();
-    let mentioned_words: HashSet<_> =
-        workloads.iter().flat_map(Workload::mentioned_words).map(String::as_str).collect();
     let provisioners = of_kind(objects, "StorageClass").map(|class| text(&class["provisioner"]));
-    for candidate in provisioners.chain(running.name()) {
-        let is_deployed = !candidate.is_empty() && mentioned_words.contains(candidate);
+    let candidates: Vec<_> = provisioners.chain(running.name()).collect();
+    let mut unmentioned: HashSet<_> = candidates.iter().copied().collect();
+    for word in workloads.iter().flat_map(Workload::mentioned_words) {
+        unmentioned.remove(word);
+    }
+    for candidate in candidates {
+        let is_deployed = !candidate.is_empty() && !unmentioned.contains(candidate);
         if is_deployed && known_names.insert(candidate) {
             names.push(candidate);
         }
@@ -307,9 +311,9 @@ fn drivers_of_each_workload<'a>(
     let known_names: HashSet<&'a str> = driver_names.iter().copied().collect();
     let mut drivers_per_workload: Vec<Vec<&'a str>> = Vec::new();
     for workload in workloads {
-        let words = workload.mentioned_words().iter();
-        let mentioned_drivers = words.filter_map(|word| known_names.get(word.as_str()));
-        drivers_per_workload.push(mentioned_drivers.copied().collect());
+        let mentioned_drivers: BTreeSet<_> =
+            workload.mentioned_words().filter_map(|word| known_names.get(word)).collect();
+        drivers_per_workload.push(mentioned_drivers.into_iter().copied().collect());
     }
 
     // A controller pod often has the driver name only in its binary, but runs the same image as the

@@ -33,6 +33,7 @@ pub mod sidecars;
 pub mod switch;
 
 mod location;
+mod variables;
 
 // The hidden modules model the deployment of a driver. csi-testkit builds its rules on them, and
 // requires the exact version of this crate, because they may change in any release.

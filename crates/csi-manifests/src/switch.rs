@@ -31,12 +31,12 @@ use serde_json::Value;
 
 pub use self::config::Config;
 use self::contradictions::find_contradictions;
+use self::documents::Changes;
 pub use self::documents::Documents;
-use self::documents::ObjectVersions;
 use self::metrics::MetricsPorts;
 use self::permissions::{index_lasting_objects, missing_roles_and_bindings};
 use self::pod::{PodSwitcher, reason_to_skip_workload};
-use self::summary::{Summary, WorkloadNotes, WorkloadSummary};
+use self::summary::{Summary, WorkloadNotes};
 use crate::image::{job_named, parse_version};
 use crate::installation::Installation;
 use crate::objects::{invalid_data, is_exported};
@@ -49,6 +49,10 @@ const NO_SIDECARS_NOTE: &str = "nothing changed: the manifests have no pod with 
     creates the pods, preview them with `kubectl get -n NAMESPACE -o yaml \
     deploy,ds,sts,sa,role,rolebinding,clusterrole,clusterrolebinding,csidriver,sc | csi-identity switch \
     --nodes --image=IMAGE >/dev/null`, and then set our sidecar images in the operator's settings";
+
+/// The limit on the sidecars in the input. Each can add some kilobytes of flags, RBAC rules and
+/// notes, and all of them must fit into 1 GiB.
+const MAX_SIDECARS: usize = 100_000;
 
 /// The options for replacing sidecars with [`switch`]. They correspond to the flags of the command
 /// `csi-identity switch`.
@@ -91,16 +95,6 @@ pub enum Format {
     Kustomize,
 }
 
-/// What [`switch`] adds to the manifests, and tells the user.
-#[derive(Default)]
-struct Additions {
-    /// The new objects, such as RBAC roles.
-    objects: Vec<Value>,
-    general_notes: Vec<String>,
-    /// The notes about each workload, with the index of the workload's object.
-    notes_by_index: Vec<(usize, WorkloadNotes)>,
-}
-
 /// Replaces the upstream sidecars in the documents with csi-identity, and adds missing RBAC roles.
 ///
 /// Returns the lines of a summary for the user. `validate` checks each argument that csi-identity
@@ -111,19 +105,22 @@ struct Additions {
 ///
 /// Fails if the documents have no Kubernetes objects, if an option does not fit the manifests, or
 /// if neither the manifests nor the options give a required value, such as a sidecar's version.
+/// Also fails for more than 100,000 sidecars.
 pub fn switch(
     documents: &mut Documents,
     options: &Options,
     validate: Validate<'_>,
 ) -> io::Result<Vec<String>> {
-    let (mut versions, additions) = switch_containers(documents.objects(), options, validate)?;
-    // The objects change in place, because a second copy of a large input takes too much memory.
-    documents.swap_objects(&mut versions);
-    let result = add_permissions_and_write(documents, &versions, additions, options);
-    if result.is_err() {
-        documents.swap_objects(&mut versions);
+    let objects = documents.objects()?;
+    let (changes, summary) = find_changes(objects, options, validate)?;
+    match options.format {
+        Format::Manifests => documents.update(changes)?,
+        Format::Kustomize => {
+            let component = kustomize::build_component(objects, &changes, options)?;
+            documents.replace_all(component, changes.added_objects)?;
+        }
     }
-    result
+    Ok(summary.into_lines())
 }
 
 /// Parses a value of `--sidecar-version`, such as `csi-provisioner=v5.2.0`.
@@ -153,82 +150,54 @@ pub fn kube_version(text: &str) -> Result<Version, String> {
     version.ok_or("expected a version such as 1.34".to_owned())
 }
 
-/// Replaces the sidecar containers, and returns the new version of each workload that changes.
-fn switch_containers(
+/// Returns the workloads with their sidecars replaced, the objects that they need, and the summary.
+fn find_changes(
     objects: &[Value],
     options: &Options,
     validate: Validate<'_>,
-) -> io::Result<(ObjectVersions, Additions)> {
+) -> io::Result<(Changes, Summary)> {
     if !objects.iter().any(|object| object["kind"].is_string()) {
         return Err(invalid_data("expected Kubernetes objects, got none"));
     }
     let installation = Installation::new(objects, None);
-    let general_notes = check_options(&installation, options).map_err(invalid_data)?;
-    let mut additions = Additions { general_notes, ..Additions::default() };
-    let mut new_versions = ObjectVersions::new();
+    let sidecar_count = installation.workloads.iter().flat_map(Workload::sidecars).count();
+    if sidecar_count > MAX_SIDECARS {
+        return Err(invalid_data(format!(
+            "expected at most {MAX_SIDECARS} sidecars in the whole input, got {sidecar_count}"
+        )));
+    }
+    let mut summary = Summary::new(check_options(&installation, options).map_err(invalid_data)?);
+    let mut changes = Changes::default();
+    let mut roles_and_bindings = Vec::new();
     let index_by_address: HashMap<_, usize> = objects.iter().map(ptr::from_ref).zip(0..).collect();
+    let rbac_objects = index_lasting_objects(objects);
     let mut metrics_ports = MetricsPorts::new(&installation, options.metrics_port);
     for workload in &installation.workloads {
-        let index = index_by_address[&ptr::from_ref(workload.object)];
         let mut new_object = workload.object.clone();
         let mut notes = WorkloadNotes::default();
         let switcher = PodSwitcher { installation: &installation, workload, options, validate };
         let config_map =
             switcher.switch(&mut new_object, &mut notes).map_err(error_about_workload(workload))?;
-        additions.objects.extend(config_map);
+        changes.added_objects.extend(config_map.iter().map(PackedValue::new));
         if reason_to_skip_workload(&installation, workload, options).is_none() {
-            let driver_name = installation.driver_of(workload).name;
+            let driver = installation.driver_of(workload);
             metrics_ports
-                .add_to_workload(&mut new_object, driver_name, &mut notes)
+                .add_to_workload(&mut new_object, driver.name, &mut notes)
                 .map_err(error_about_workload(workload))?;
+            let switched = Workload::new(&new_object);
+            let missing =
+                missing_roles_and_bindings(&rbac_objects, driver, &switched, options, &mut notes)
+                    .map_err(error_about_workload(workload))?;
+            roles_and_bindings.extend(missing.iter().map(PackedValue::new));
         }
         if new_object != *workload.object {
-            new_versions.insert(index, PackedValue::new(&new_object));
+            let index = index_by_address[&ptr::from_ref(workload.object)];
+            changes.new_versions.insert(index, PackedValue::new(&new_object));
         }
-        additions.notes_by_index.push((index, notes));
+        summary.add(&workload_title(workload), notes);
     }
-    Ok((new_versions, additions))
-}
-
-/// Adds the RBAC permissions that the new containers need, writes the text of the documents, and
-/// returns the lines of the summary. The documents already have the new workloads.
-fn add_permissions_and_write(
-    documents: &mut Documents,
-    old_versions: &ObjectVersions,
-    additions: Additions,
-    options: &Options,
-) -> io::Result<Vec<String>> {
-    let Additions { objects: mut added_objects, general_notes, notes_by_index } = additions;
-    let mut summary = Summary { general: general_notes, workloads: Vec::new() };
-    let objects = documents.objects();
-    let rbac_objects = index_lasting_objects(objects);
-    let installation = Installation::new(objects, None);
-    for (index, mut notes) in notes_by_index {
-        let workload = Workload::new(&objects[index]);
-        if reason_to_skip_workload(&installation, &workload, options).is_none() {
-            let driver = installation.driver_of(&workload);
-            let roles_and_bindings =
-                missing_roles_and_bindings(&rbac_objects, driver, &workload, options, &mut notes)
-                    .map_err(error_about_workload(&workload))?;
-            added_objects.extend(roles_and_bindings);
-        }
-        summary.workloads.push(WorkloadSummary { title: workload_title(&workload), notes });
-    }
-    // Writing can reuse this memory.
-    drop((installation, rbac_objects));
-
-    match options.format {
-        Format::Manifests => {
-            documents.update(old_versions.keys().copied().collect(), added_objects)?;
-        }
-        Format::Kustomize => {
-            let has_added_objects = !added_objects.is_empty();
-            let component =
-                kustomize::build_component(old_versions, objects, has_added_objects, options)?;
-            documents.replace_all(component, added_objects)?;
-        }
-    }
-    Ok(summary.lines())
+    changes.added_objects.extend(roles_and_bindings);
+    Ok((changes, summary))
 }
 
 /// Parses a version such as `v5.2.0` or `5.2`. The patch number is optional, because no default of

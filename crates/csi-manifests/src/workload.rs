@@ -1,16 +1,17 @@
 //! Reads the workloads in the manifests, with their containers and environment variables.
 
-use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashSet};
+use std::borrow::Cow;
+use std::collections::HashSet;
 
 use serde_json::Value;
 
-use crate::command_line::{ContainerFlags, HIDDEN, Setting, expand_variables};
+use crate::command_line::{ContainerFlags, Setting};
 use crate::image::Image;
 use crate::index::ObjectIndex;
 use crate::objects::{entries, kind_and_name, name, namespace, text};
 use crate::recognition::{Implementation, Job, REPLACED_IMAGE_VARIABLE, Sidecar};
 use crate::sidecars::go::Syntax;
+use crate::variables::Variables;
 
 /// The kinds of Kubernetes objects that this crate searches for containers.
 const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
@@ -29,9 +30,6 @@ pub struct Workload<'a> {
     /// The containers that keep running: the regular containers, and the init containers with
     /// `restartPolicy: Always`.
     pub containers: Vec<Container<'a>>,
-    /// A cache of all words and path segments in the pod's command lines, environment variables and
-    /// hostPath volumes. [`Self::mentioned_words`] fills it.
-    mentioned_words: OnceCell<HashSet<String>>,
 }
 
 /// One container of a workload, with its command line and environment variables expanded.
@@ -43,8 +41,8 @@ pub struct Container<'a> {
     pub image: Image<'a>,
     /// The `command` followed by the `args`, with each `$(VARIABLE)` expanded.
     command_line: Vec<String>,
-    /// The expanded value of each environment variable in `env`, by name.
-    variables: BTreeMap<&'a str, String>,
+    /// The name and the expanded value of each environment variable in `env`, sorted by name.
+    variables: Vec<(&'a str, Cow<'a, str>)>,
     /// Whether the container has `envFrom`, which can define any environment variable.
     has_env_from: bool,
     /// The roles (such as provisioner) and flags of the container as a CSI sidecar, or `None` if it
@@ -97,19 +95,13 @@ impl<'a> Workload<'a> {
         let container_specs = entries(&pod_spec["containers"]).iter().chain(native_sidecars);
         let mut containers: Vec<_> =
             container_specs.map(|spec| Container::new(spec, namespace)).collect();
+        containers.shrink_to_fit();
         if object["kind"] == "DaemonSet" {
             for container in &mut containers {
                 container.sidecar = container.sidecar.take().map(Sidecar::in_daemon_set);
             }
         }
-        Self {
-            object,
-            kind_and_name: kind_and_name(object),
-            namespace,
-            pod_spec,
-            containers,
-            mentioned_words: OnceCell::new(),
-        }
+        Self { object, kind_and_name: kind_and_name(object), namespace, pod_spec, containers }
     }
 
     /// Returns the containers that are CSI sidecars.
@@ -191,14 +183,10 @@ impl<'a> Workload<'a> {
     /// Returns all words and path segments in the pod's command lines, environment variables and
     /// hostPath volumes. The result shows whether the pod refers to a name, such as the name of a
     /// driver.
-    pub fn mentioned_words(&self) -> &HashSet<String> {
-        self.mentioned_words.get_or_init(|| {
-            let mut texts: Vec<&str> = self.containers.iter().flat_map(Container::tokens).collect();
-            for host_path in self.host_paths() {
-                texts.push(host_path);
-            }
-            texts.into_iter().flat_map(|text| text.split(['/', '\\'])).map(str::to_owned).collect()
-        })
+    pub fn mentioned_words(&self) -> impl Iterator<Item = &str> {
+        let host_paths = self.host_paths().map(|path| -> &str { path });
+        let texts = self.containers.iter().flat_map(Container::tokens).chain(host_paths);
+        texts.flat_map(|text| text.split(['/', '\\']))
     }
 
     /// Returns the path of each hostPath volume of the pod.
@@ -213,15 +201,15 @@ impl<'a> Container<'a> {
     /// Parses a container, expands its variables, and recognizes whether it is a sidecar.
     ///
     /// `pod_namespace` becomes the value of variables that refer to `metadata.namespace`.
-    pub fn new(spec: &'a Value, pod_namespace: Option<&str>) -> Self {
-        let has_env_from = !entries(&spec["envFrom"]).is_empty();
-        let variables = read_variables(spec, pod_namespace, has_env_from);
+    pub fn new(spec: &'a Value, pod_namespace: Option<&'a str>) -> Self {
+        let mut variables = Variables::of_container(spec, pod_namespace);
         let command = entries(&spec["command"]);
         let command_line: Vec<_> = command
             .iter()
             .chain(entries(&spec["args"]))
-            .map(|word| expand_value(word, &variables, has_env_from))
+            .map(|word| variables.expand_value(word).into_owned())
             .collect();
+        let Variables { values, has_env_from, .. } = variables;
         let (binary, arguments) = if command.is_empty() {
             (None, &command_line[..])
         } else {
@@ -231,10 +219,13 @@ impl<'a> Container<'a> {
         let image = Image::parse(text(&spec["image"]));
         // The variable alone is no proof, because a tool that restores the upstream image may leave
         // the variable in the container.
-        let is_switched = variables.get(REPLACED_IMAGE_VARIABLE).is_some_and(|replaced_image| {
-            *replaced_image != spec["image"] && !image.is_upstream_release()
+        let is_switched = values.get(REPLACED_IMAGE_VARIABLE).is_some_and(|replaced_image| {
+            spec["image"] != **replaced_image && !image.is_upstream_release()
         });
         let sidecar = Sidecar::recognize(name, image, binary, arguments, is_switched);
+        // A map would reserve room for eleven variables.
+        let mut variables = Vec::from_iter(values);
+        variables.shrink_to_fit();
         Self { spec, name, image, command_line, variables, has_env_from, sidecar, is_switched }
     }
 
@@ -242,10 +233,10 @@ impl<'a> Container<'a> {
     /// `env` but the container has `envFrom`, the result is `Hidden`, which means that the value
     /// cannot be read from the manifests.
     pub fn variable(&self, name: &str) -> Setting<'_> {
-        match self.variables.get(name) {
-            Some(value) => Setting::new(value),
-            None if self.has_env_from => Setting::Hidden,
-            None => Setting::Absent,
+        match self.variables.binary_search_by_key(&name, |(name, _)| name) {
+            Ok(index) => Setting::new(&self.variables[index].1),
+            Err(_) if self.has_env_from => Setting::Hidden,
+            Err(_) => Setting::Absent,
         }
     }
 
@@ -285,7 +276,8 @@ impl<'a> Container<'a> {
     /// Splits the command line and the values of all environment variables into tokens, such as
     /// paths, names and numbers.
     pub fn tokens(&self) -> impl Iterator<Item = &str> {
-        let texts = self.command_line.iter().chain(self.variables.values());
+        let values = self.variables.iter().map(|(_, value)| &**value);
+        let texts = self.command_line.iter().map(String::as_str).chain(values);
         texts.flat_map(|text| text.split([' ', '\n', '\t', '=', ',', ':', ';', '"', '\'']))
     }
 
@@ -311,38 +303,5 @@ impl<'a> Container<'a> {
             _ => flag("csi-address").or(Setting::Given("/run/csi/socket")),
         };
         address.given().map(str::to_owned)
-    }
-}
-
-/// Returns the value of each variable in a container's `env`, by name.
-///
-/// A variable with `valueFrom` gets [`HIDDEN`], the placeholder for an unknown value. The exception
-/// is a reference to `metadata.namespace`, which gets `pod_namespace` if that is set.
-fn read_variables<'a>(
-    container: &'a Value,
-    pod_namespace: Option<&str>,
-    has_env_from: bool,
-) -> BTreeMap<&'a str, String> {
-    let mut variables = BTreeMap::new();
-    for variable in entries(&container["env"]) {
-        let source = &variable["valueFrom"];
-        let value = if source.is_null() {
-            expand_value(&variable["value"], &variables, has_env_from)
-        } else if source["fieldRef"]["fieldPath"] == "metadata.namespace" {
-            pod_namespace.unwrap_or(HIDDEN).to_owned()
-        } else {
-            HIDDEN.to_owned()
-        };
-        variables.insert(text(&variable["name"]), value);
-    }
-    variables
-}
-
-/// Converts the YAML value of an argument or variable to text, and expands each `$(VARIABLE)`.
-fn expand_value(value: &Value, variables: &BTreeMap<&str, String>, has_env_from: bool) -> String {
-    match value {
-        Value::String(text) => expand_variables(text, variables, has_env_from),
-        Value::Null => String::new(),
-        other => other.to_string(),
     }
 }

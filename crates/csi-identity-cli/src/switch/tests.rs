@@ -76,12 +76,17 @@ impl SwitchOutput {
 /// Runs `csi-identity switch` with these flags on the manifests in `input`, and returns the
 /// command's output or its error message.
 fn try_switch(input: &str, flags: &str) -> Result<SwitchOutput, String> {
+    let mut documents = Documents::default();
+    documents.read(input).map_err(|error| error.to_string())?;
+    switch_documents(&mut documents, flags)
+}
+
+/// Like [`try_switch`], but for documents that are already read.
+fn switch_documents(documents: &mut Documents, flags: &str) -> Result<SwitchOutput, String> {
     let line = format!("csi-identity switch --image={IMAGE} {flags}");
     let cli = Cli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
     let Command::Switch(command) = cli.command else { unreachable!() };
-    let mut documents = Documents::default();
-    documents.read(input).map_err(|error| error.to_string())?;
-    let summary = command.apply(&mut documents).map_err(|error| format!("{error:#}"))?.join("\n");
+    let summary = command.apply(documents).map_err(|error| format!("{error:#}"))?.join("\n");
     let text = documents.to_string();
     Ok(SwitchOutput { objects: serde_saphyr::from_multiple(&text).unwrap(), text, summary })
 }
@@ -240,6 +245,32 @@ fn switch_command_adds_the_rbac_permissions_that_an_aggregated_cluster_role_lack
         .replacen("{name: acme}", "{name: part, labels: {a: b}}", 1)
         .replace("[create,", "[watch, create,");
     switch(&[aggregated, &input].concat(), "").assert_summary_contains("adds list on events");
+}
+
+#[test]
+fn two_definitions_of_a_workload_get_one_role_with_the_permissions_of_both() {
+    let [first, second] = [PROVISIONER, "csi-resizer:v2.0.0"].map(|sidecar| chart(&[sidecar]));
+    let output = switch(&format!("{first}---\n{second}"), "");
+    let is_added = |object: &&Value| object["metadata"]["name"] != "acme";
+    let added: Vec<_> = output.objects.iter().filter(is_added).collect();
+    assert_eq!(added.iter().filter(|object| object["kind"] == "ClusterRole").count(), 1);
+    for input in [first, second] {
+        for rule in switch(&input, "").object("ClusterRole")["rules"].as_array().unwrap() {
+            assert!(output.object("ClusterRole")["rules"].as_array().unwrap().contains(rule));
+        }
+    }
+}
+
+#[test]
+fn switching_the_same_documents_again_equals_switching_their_output() {
+    let mut documents = Documents::default();
+    documents.read(&chart(&[PROVISIONER, ATTACHER])).unwrap();
+    let first = switch_documents(&mut documents, "--keep=c0").unwrap();
+    let more = chart(&[PROVISIONER]).replace("acme", "other");
+    documents.read(&more).unwrap();
+    let second = switch_documents(&mut documents, "").unwrap();
+    let expected = switch(&format!("{}---\n{more}", first.text), "");
+    assert_eq!((second.text, second.summary), (expected.text, expected.summary));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Keeps the text of each YAML document, so that only changed documents are rewritten.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::{fmt, io, mem};
 
 use serde_json::Value;
@@ -23,10 +23,19 @@ pub struct Documents {
     /// The objects of all documents, with each List replaced by its items.
     objects: Vec<Value>,
     reader: YamlReader,
+    /// Whether `switch` has written its result. Writing frees the objects, and leaves only text.
+    is_written: bool,
 }
 
-/// Other versions of some objects in [`Documents`], by the index of the object.
-pub(super) type ObjectVersions = BTreeMap<usize, PackedValue>;
+/// What `switch` changes in [`Documents`]. The objects are packed, because a second copy of a large
+/// input takes too much memory.
+#[derive(Default)]
+pub(super) struct Changes {
+    /// The new version of each workload that changes, by the index of the object.
+    pub(super) new_versions: BTreeMap<usize, PackedValue>,
+    /// The objects that the workloads need, such as RBAC roles.
+    pub(super) added_objects: Vec<PackedValue>,
+}
 
 /// One YAML or JSON document.
 struct Document {
@@ -62,45 +71,42 @@ impl Documents {
         for_each_file(files, |file| file.parse(|text, values| self.add(text, values))).map(drop)
     }
 
-    fn add(&mut self, text: &str, values: Vec<Value>) {
-        let mut document = Document { text: text.to_owned(), values };
-        self.objects.extend(document.places().map(Value::take));
-        self.documents.push(document);
+    fn add(&mut self, text: &str, mut values: Vec<Value>) {
+        self.objects.extend(places(&mut values).map(Value::take));
+        self.documents.push(Document { text: text.to_owned(), values });
     }
 
     /// Returns the objects in the documents, with each List replaced by its items.
-    pub(super) fn objects(&self) -> &[Value] {
-        &self.objects
-    }
-
-    /// Swaps objects with their other versions. The text changes only in [`Self::update`].
-    pub(super) fn swap_objects(&mut self, versions: &mut ObjectVersions) {
-        for (index, version) in versions {
-            let replaced = mem::replace(&mut self.objects[*index], version.unpack());
-            *version = PackedValue::new(&replaced);
+    ///
+    /// After an earlier `switch`, this method parses the result of that call.
+    pub(super) fn objects(&mut self) -> io::Result<&[Value]> {
+        if self.is_written {
+            let mut parsed = Self::default();
+            parsed.read(&self.to_string())?;
+            *self = parsed;
         }
+        Ok(&self.objects)
     }
 
-    /// Rewrites the documents that contain the objects with these indexes, and appends
-    /// `added_objects` as new documents.
+    /// Rewrites the documents whose objects change, and appends the added objects as new documents.
     ///
     /// If the documents already have an object with the kind and name of an added object, the two
     /// are merged.
-    pub(super) fn update(
-        &mut self,
-        mut changed: BTreeSet<usize>,
-        added_objects: Vec<Value>,
-    ) -> io::Result<()> {
-        let old_count = self.objects.len();
-        changed.extend(merge_added_objects(&mut self.objects, added_objects));
-        let new_objects = self.objects.split_off(old_count);
-        let mut start = 0;
+    pub(super) fn update(&mut self, changes: Changes) -> io::Result<()> {
+        let Changes { mut new_versions, added_objects } = changes;
+        let new_objects = merge_added_objects(&self.objects, &mut new_versions, added_objects);
+        let mut objects = self.start_writing().into_iter().enumerate();
         for document in &mut self.documents {
-            let end = start + document.places().count();
-            if changed.range(start..end).next().is_some() {
-                document.rewrite_text(&mut self.objects[start..end])?;
+            let mut values = mem::take(&mut document.values);
+            let mut is_changed = false;
+            for (place, (index, object)) in places(&mut values).zip(&mut objects) {
+                let new_version = new_versions.remove(&index);
+                is_changed |= new_version.is_some();
+                *place = new_version.map_or(object, |version| version.unpack());
             }
-            start = end;
+            if is_changed {
+                document.rewrite_text(&values)?;
+            }
         }
         self.append(new_objects)
     }
@@ -109,19 +115,24 @@ impl Documents {
     pub(super) fn replace_all(
         &mut self,
         first_document: String,
-        objects: Vec<Value>,
+        objects: Vec<PackedValue>,
     ) -> io::Result<()> {
+        self.start_writing();
         self.documents = vec![Document { text: first_document, values: Vec::new() }];
-        self.objects.clear();
         self.append(objects)
     }
 
+    /// Takes the objects out of the documents, so that the new text can reuse their memory.
+    fn start_writing(&mut self) -> Vec<Value> {
+        self.is_written = true;
+        mem::take(&mut self.objects)
+    }
+
     /// Appends a new YAML document for each object.
-    fn append(&mut self, objects: Vec<Value>) -> io::Result<()> {
+    fn append(&mut self, objects: Vec<PackedValue>) -> io::Result<()> {
         for object in objects {
-            let text = format!("---\n{}", to_yaml(&object)?);
-            self.documents.push(Document { text, values: vec![Value::Null] });
-            self.objects.push(object);
+            let text = ["---\n", &to_yaml(&object.unpack())?].concat();
+            self.documents.push(Document { text, values: Vec::new() });
         }
         Ok(())
     }
@@ -143,31 +154,25 @@ impl fmt::Display for Documents {
 }
 
 impl Document {
-    /// Returns the place of each object: the items of a List, or else the document itself.
-    fn places(&mut self) -> impl Iterator<Item = &mut Value> {
-        self.values.iter_mut().flat_map(objects_in_document)
-    }
-
-    /// Regenerates the text of the document, which contains these objects.
+    /// Replaces the text of the document with these values.
     ///
     /// The comments above the first object stay, such as Helm's `# Source:`. Other comments are
     /// lost.
-    fn rewrite_text(&mut self, objects: &mut [Value]) -> io::Result<()> {
+    fn rewrite_text(&mut self, values: &[Value]) -> io::Result<()> {
         let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
         self.text = self.text.split_inclusive('\n').take_while(is_header).collect();
-        self.swap_with_places(objects);
-        let result = self.values.iter().enumerate().try_for_each(|(index, value)| {
+        for (index, value) in values.iter().enumerate() {
             self.text += if index > 0 { "---\n" } else { "" };
-            write_yaml(&mut self.text, value)
-        });
-        self.swap_with_places(objects);
+            write_yaml(&mut self.text, value)?;
+        }
         self.text.shrink_to_fit();
-        result
+        Ok(())
     }
+}
 
-    fn swap_with_places(&mut self, objects: &mut [Value]) {
-        self.places().zip(objects).for_each(|(place, object)| mem::swap(place, object));
-    }
+/// Returns the place of each object in a document: the items of a List, or else the value itself.
+fn places(values: &mut [Value]) -> impl Iterator<Item = &mut Value> {
+    values.iter_mut().flat_map(objects_in_document)
 }
 
 /// Serializes a value as YAML, without folding long strings.
@@ -186,32 +191,46 @@ fn write_yaml(text: &mut String, value: &Value) -> io::Result<()> {
         .map_err(|error| invalid_data(format!("cannot write {}: {error}", kind_and_name(value))))
 }
 
-/// Appends the added objects that do not exist yet to `objects`, and returns the indexes of the
-/// existing objects that have changed.
+/// Returns the added objects that do not exist yet.
 ///
 /// If an added object has the kind, name and namespace of an existing object, the two are merged:
-/// a ConfigMap gets the new data, and a role gets the rules that it lacks.
-fn merge_added_objects(objects: &mut Vec<Value>, added_objects: Vec<Value>) -> Vec<usize> {
+/// a ConfigMap gets the new data, and a role gets the rules that it lacks. If that changes one of
+/// the `objects`, the result goes into `new_versions`.
+fn merge_added_objects(
+    objects: &[Value],
+    new_versions: &mut BTreeMap<usize, PackedValue>,
+    added_objects: Vec<PackedValue>,
+) -> Vec<PackedValue> {
     let identity = |object: &Value| (kind_and_name(object), namespace(object).map(str::to_owned));
-    let mut index_by_identity: HashMap<_, _> = objects.iter().map(identity).zip(0..).collect();
-    let mut changed = Vec::new();
-    for added in added_objects {
-        let index = *index_by_identity.entry(identity(&added)).or_insert(objects.len());
-        let Some(existing) = objects.get_mut(index) else {
-            objects.push(added);
+    // Only the added objects are indexed, because an index of all objects takes much memory. An
+    // object that does not exist yet gets an index after the last of the `objects`.
+    let mut index_by_identity = HashMap::new();
+    for (new_index, packed) in (objects.len()..).zip(&added_objects) {
+        index_by_identity.entry(identity(&packed.unpack())).or_insert(new_index);
+    }
+    for (index, object) in objects.iter().enumerate() {
+        index_by_identity.entry(identity(object)).and_modify(|entry| *entry = index);
+    }
+    for (new_index, packed) in (objects.len()..).zip(added_objects) {
+        let added = packed.unpack();
+        let index = index_by_identity[&identity(&added)];
+        if index == new_index {
+            new_versions.insert(index, packed);
             continue;
-        };
-        let old = existing.clone();
-        if existing["kind"] == "ConfigMap" {
-            existing["data"] = added["data"].clone();
-        } else {
-            add_missing_rules(existing, &added);
         }
-        if *existing != old {
-            changed.push(index);
+        let existing =
+            new_versions.get(&index).map_or_else(|| objects[index].clone(), PackedValue::unpack);
+        let mut merged = existing.clone();
+        if merged["kind"] == "ConfigMap" {
+            merged["data"] = added["data"].clone();
+        } else {
+            add_missing_rules(&mut merged, &added);
+        }
+        if merged != existing {
+            new_versions.insert(index, PackedValue::new(&merged));
         }
     }
-    changed
+    new_versions.split_off(&objects.len()).into_values().collect()
 }
 
 /// Appends to an existing RBAC role each rule of `new_role` that the existing role lacks.

@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 
 use self::assumptions::{role_tests, workload_tests};
 use super::Options;
-use super::documents::{ObjectVersions, to_yaml};
+use super::documents::{Changes, to_yaml};
 use super::permissions::index_lasting_objects;
 use crate::index::ObjectIndex;
 use crate::objects::{entries, name, namespace, text};
@@ -39,12 +39,11 @@ const RESOURCES_SECTION: &str = "\
 resources: [added.yaml]
 ";
 
-/// Returns the YAML of a kustomize Component whose patches turn the old versions of the changed
-/// workloads into their versions in `objects`.
+/// Returns the YAML of a kustomize Component whose patches turn the changed workloads among the
+/// `objects` into their new versions.
 pub(super) fn build_component(
-    old_versions: &ObjectVersions,
     objects: &[Value],
-    has_added_objects: bool,
+    changes: &Changes,
     options: &Options,
 ) -> io::Result<String> {
     // The comment is inside each patch, because users of Flux copy only the list of patches.
@@ -58,13 +57,15 @@ pub(super) fn build_component(
         format!("  - target: {target}\n    {}", patch_field(&format!("{comment}\n{tests}")))
     };
     let rbac_objects = index_lasting_objects(objects);
-    let mut patches = String::new();
+    let resources = if changes.added_objects.is_empty() { "" } else { RESOURCES_SECTION };
+    let empty_list = if changes.new_versions.is_empty() { " []" } else { "" };
+    let mut component = format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n");
     let mut role_entries = BTreeSet::new();
-    for (index, old_version) in old_versions {
-        let old = &old_version.unpack();
-        let new = &objects[*index];
-        patches += &test_entry(old, workload_tests(old, new));
-        patches += &format!("  - {}", patch_field(&to_yaml(&strategic_merge_patch(old, new))?));
+    for (index, new_version) in &changes.new_versions {
+        let old = &objects[*index];
+        let new = &new_version.unpack();
+        component += &test_entry(old, workload_tests(old, new));
+        component += &format!("  - {}", patch_field(&to_yaml(&strategic_merge_patch(old, new))?));
 
         let workload = Workload::new(old);
         let account_namespace = workload.namespace.or(options.namespace.as_deref());
@@ -76,10 +77,8 @@ pub(super) fn build_component(
             }
         }
     }
-    patches.extend(role_entries);
-    let resources = if has_added_objects { RESOURCES_SECTION } else { "" };
-    let empty_list = if patches.is_empty() { " []" } else { "" };
-    Ok(format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n{patches}"))
+    component.extend(role_entries);
+    Ok(component)
 }
 
 /// Formats a text as the field `patch` of an entry in the list `patches`.

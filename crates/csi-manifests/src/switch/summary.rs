@@ -1,6 +1,8 @@
 //! Formats the summary that the command `csi-identity switch` prints, with the notes that need the
 //! user's attention first.
 
+const HEADINGS: [&str; 3] = ["Needs action:", "Not changed:", "Changed:"];
+
 /// The messages about one workload in the report that `csi-identity switch` prints, by section.
 #[derive(Default)]
 pub(super) struct WorkloadNotes {
@@ -13,50 +15,40 @@ pub(super) struct WorkloadNotes {
     pub(super) changes: Vec<String>,
 }
 
-/// The heading and the messages for one workload in the report that `csi-identity switch` prints.
-pub(super) struct WorkloadSummary {
-    /// The heading above the messages about a workload, such as `Deployment/csi-controller`.
-    pub(super) title: String,
-    pub(super) notes: WorkloadNotes,
-}
-
 /// The report that tells the user what the command `csi-identity switch` has changed, and what the
 /// user still has to do.
 pub(super) struct Summary {
     /// The messages that concern the command-line options or the whole input, and not one workload.
-    pub(super) general: Vec<String>,
-    pub(super) workloads: Vec<WorkloadSummary>,
+    general: Vec<String>,
+    /// The lines below each of the `HEADINGS`.
+    sections: [Vec<String>; 3],
 }
 
 impl Summary {
-    /// Returns the lines of the report for the user: first the general messages, and then the
-    /// sections "Needs action", "Not changed" and "Changed".
-    pub(super) fn lines(&self) -> Vec<String> {
-        [
-            self.general.clone(),
-            self.section("Needs action:", |notes| &notes.actions),
-            self.section("Not changed:", |notes| &notes.unchanged),
-            self.section("Changed:", |notes| &notes.changes),
-        ]
-        .concat()
+    pub(super) fn new(general: Vec<String>) -> Self {
+        Self { general, sections: Default::default() }
     }
 
-    /// Formats one section of the report for the user: `heading`, followed by the messages that
-    /// `select_notes` picks for each workload.
-    ///
-    /// A section without messages has no lines, not even a heading.
-    fn section(&self, heading: &str, select_notes: fn(&WorkloadNotes) -> &[String]) -> Vec<String> {
-        let mut lines = Vec::new();
-        for WorkloadSummary { title, notes } in &self.workloads {
-            let selected = select_notes(notes);
-            if !selected.is_empty() {
-                lines.push(format!("  {title}"));
-                lines.extend(selected.iter().map(|note| format!("    {note}")));
+    /// Adds the messages about a workload below its title, such as `Deployment/csi-controller`.
+    pub(super) fn add(&mut self, title: &str, notes: WorkloadNotes) {
+        let WorkloadNotes { actions, unchanged, changes } = notes;
+        for (lines, messages) in self.sections.iter_mut().zip([actions, unchanged, changes]) {
+            if !messages.is_empty() {
+                lines.push(["  ", title].concat());
+                lines.extend(messages.iter().map(|message| ["    ", message].concat()));
             }
         }
-        if !lines.is_empty() {
-            lines.insert(0, heading.to_owned());
+    }
+
+    /// Returns the general messages, followed by each section that has messages.
+    pub(super) fn into_lines(self) -> Vec<String> {
+        let mut all_lines = self.general;
+        for (heading, lines) in HEADINGS.into_iter().zip(self.sections) {
+            if !lines.is_empty() {
+                all_lines.push(heading.to_owned());
+                all_lines.extend(lines);
+            }
         }
-        lines
+        all_lines
     }
 }

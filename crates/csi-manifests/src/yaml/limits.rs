@@ -14,8 +14,9 @@ pub const MAX_INPUT_MIB: u32 = 64;
 const MAX_NODES: usize = 5_000_000;
 /// The limit on one map or list, which takes twice its memory while it grows.
 const MAX_ENTRIES: usize = 1_000_000;
-/// The limit on all containers. For each sidecar, `switch` may add kilobytes of RBAC rules.
-const MAX_CONTAINERS: usize = 100_000;
+/// The limit on all containers and their arguments. Each is parsed further, and then takes several
+/// times the memory of another node.
+const MAX_CONTAINERS_AND_ARGUMENTS: usize = 500_000;
 /// The limit on the documents, and on the entries of lists with the key `items`. The first pass
 /// cannot tell a List from another object, because the kind may follow the items.
 const MAX_OBJECTS: usize = 500_000;
@@ -32,7 +33,7 @@ pub enum Limit {
     Size,
     Nodes,
     Entries,
-    Containers,
+    ContainersAndArguments,
     Objects,
     Depth,
     WorkloadNodes,
@@ -46,7 +47,7 @@ pub(super) struct Usage {
     pub(super) limits_workloads: bool,
     bytes: usize,
     objects: usize,
-    containers: usize,
+    containers_and_arguments: usize,
     /// All nodes so far, including those that aliases repeat.
     nodes: usize,
     copied_nodes: usize,
@@ -88,6 +89,7 @@ enum Child {
 enum Key {
     Items,
     Containers,
+    Arguments,
     Merge,
     /// A key in base64, which may be any of the other keys.
     Encoded,
@@ -124,7 +126,12 @@ impl Usage {
     fn add_entries(&mut self, key: Key, count: usize) -> Result<(), Limit> {
         match key {
             Key::Items => self.add_objects(count),
-            Key::Containers => add(&mut self.containers, count, MAX_CONTAINERS, Limit::Containers),
+            Key::Containers | Key::Arguments => add(
+                &mut self.containers_and_arguments,
+                count,
+                MAX_CONTAINERS_AND_ARGUMENTS,
+                Limit::ContainersAndArguments,
+            ),
             Key::Encoded => {
                 self.add_entries(Key::Items, count).and(self.add_entries(Key::Containers, count))
             }
@@ -155,6 +162,7 @@ impl OpenNodes {
                 let as_key = match &**value {
                     "items" => Key::Items,
                     "containers" | "initContainers" => Key::Containers,
+                    "command" | "args" => Key::Arguments,
                     "<<" => Key::Merge,
                     _ => Key::Other,
                 };
@@ -226,7 +234,7 @@ impl OpenNodes {
         parent.has_containers |= match next {
             Child::ValueOf(Key::Containers | Key::Encoded) => true,
             // An object that has a list of workloads is not a workload itself.
-            Child::ValueOf(Key::Items | Key::Other) if size.is_list => false,
+            Child::ValueOf(Key::Items | Key::Arguments | Key::Other) if size.is_list => false,
             _ => size.has_containers,
         };
         if !matches!(next, Child::Key) {
@@ -253,7 +261,9 @@ impl fmt::Display for Limit {
             Self::Size => write!(f, "{MAX_INPUT_MIB} MiB {ALL}"),
             Self::Nodes => write!(f, "{MAX_NODES} keys and values {ALL}"),
             Self::Entries => write!(f, "{MAX_ENTRIES} entries in a map or list"),
-            Self::Containers => write!(f, "{MAX_CONTAINERS} containers {ALL}"),
+            Self::ContainersAndArguments => {
+                write!(f, "{MAX_CONTAINERS_AND_ARGUMENTS} containers and arguments {ALL}")
+            }
             Self::Objects => write!(f, "{MAX_OBJECTS} documents and List items {ALL}"),
             Self::Depth => write!(f, "{MAX_DEPTH} levels of nesting"),
             Self::WorkloadNodes => write!(f, "{MAX_WORKLOAD_NODES} keys and values in a workload"),
@@ -312,13 +322,16 @@ mod tests {
     }
 
     #[test]
-    fn the_containers_of_all_pods_count_together() {
-        let text =
-            "containers: &list [{}, {}]\nb: {initContainers: *list, c: [1], containers: {d: e}}";
-        let mut usage = Usage { containers: MAX_CONTAINERS - 8, ..Usage::default() };
-        count(text, &mut usage).unwrap();
-        count(text, &mut usage).unwrap();
-        assert!(matches!(count("containers: [{}]", &mut usage), Err(Limit::Containers)));
+    fn the_containers_and_arguments_of_all_pods_count_together() {
+        let text = "containers: &list [{args: [a, b]}, {command: [c]}]\n\
+            b: {initContainers: *list, c: [1], containers: {d: e}, command: f}";
+        for extra in ["containers: [{}]", "args: [a]"] {
+            let containers_and_arguments = MAX_CONTAINERS_AND_ARGUMENTS - 14;
+            let mut usage = Usage { containers_and_arguments, ..Usage::default() };
+            count(text, &mut usage).unwrap();
+            count(text, &mut usage).unwrap();
+            assert!(matches!(count(extra, &mut usage), Err(Limit::ContainersAndArguments)));
+        }
     }
 
     #[test]

@@ -33,6 +33,16 @@ fn verify_manifests_reports_a_node_plugin_pod_without_node_driver_registrar() {
 }
 
 #[test]
+fn the_registrar_of_one_driver_does_not_count_for_another_driver() {
+    let mut manifests = Manifests::default();
+    manifests.read(&edited_manifests(&[]).replace("acme", "other")).unwrap();
+    manifests.read(&edited_manifests(&NO_REGISTRAR)).unwrap();
+    let report = check(&manifests, None, &Options::default()).unwrap();
+    let text = report.to_string();
+    assert_eq!(text.matches("no container of the node pod runs a registrar").count(), 1, "{text}");
+}
+
+#[test]
 fn verify_manifests_allows_a_missing_registrar_if_the_pod_mounts_the_kubelet_registration_directory()
  {
     expect_not_tested(&NO_REGISTRAR[..3], "CSI-ID-312", "may register itself");

@@ -45,6 +45,8 @@ pub(super) struct FindingCase {
 pub(super) struct RuleFindings {
     /// The findings of the rule, each with its `--skip` name and location, and its message.
     failed: Vec<(FindingCase, String)>,
+    /// The name, message and object of each entry in `failed`, so that a repetition is left out.
+    reported: HashSet<(String, String, Option<*const Value>)>,
     /// The number of findings that did not fit into `failed`.
     omitted_count: usize,
     /// The names of the findings that the user has suppressed with `--skip`.
@@ -149,8 +151,16 @@ impl RuleFindings {
         if self.accepted.contains(&name) {
             self.unused.retain(|entry| *entry != name);
             self.gaps.insert(format!("the finding {name} is accepted"));
-        } else if self.failed.len() < MAX_REPORTED {
-            self.failed.push((case, message.into()));
+            return;
+        }
+        let message = message.into();
+        let identity = (name, message.clone(), case.value_addresses.first().copied());
+        if self.reported.contains(&identity) {
+            return;
+        }
+        if self.failed.len() < MAX_REPORTED {
+            self.reported.insert(identity);
+            self.failed.push((case, message));
         } else {
             self.omitted_count += 1;
         }
@@ -165,6 +175,8 @@ impl RuleFindings {
     pub(super) fn not_tested(&mut self, reason: impl Into<String>) {
         if self.gaps.len() < MAX_REPORTED {
             self.gaps.insert(reason.into());
+        } else if !self.gaps.contains(&reason.into()) {
+            self.gaps.insert(format!("reasons after the first {MAX_REPORTED} are not shown"));
         }
     }
 
@@ -180,25 +192,17 @@ impl RuleFindings {
         locate: impl Fn(&[*const Value], bool) -> Option<Location>,
         notes: &mut Notes,
     ) -> Row {
-        let mut reported = HashSet::new();
         let mut findings = Vec::new();
         for (case, message) in self.failed {
-            let name = case.to_string();
-            if reported.insert((
-                name.clone(),
-                message.clone(),
-                case.value_addresses.first().copied(),
-            )) {
-                findings.push(Finding {
-                    case: format!("{}:{name}", rule.id),
-                    location: case
-                        .location
-                        .or_else(|| locate(&case.value_addresses, !case.hides_value)),
-                    fix: case.advice.unwrap_or_else(|| rule.fix.to_owned()),
-                    paste: case.paste,
-                    ..Finding::new(rule, message)
-                });
-            }
+            findings.push(Finding {
+                case: format!("{}:{case}", rule.id),
+                location: case
+                    .location
+                    .or_else(|| locate(&case.value_addresses, !case.hides_value)),
+                fix: case.advice.unwrap_or_else(|| rule.fix.to_owned()),
+                paste: case.paste,
+                ..Finding::new(rule, message)
+            });
         }
         if self.omitted_count > 0 {
             let count = self.omitted_count;

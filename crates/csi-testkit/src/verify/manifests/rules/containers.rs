@@ -1,6 +1,6 @@
 //! Rules about leader election, port conflicts between sidecars, and liveness probes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
@@ -473,6 +473,7 @@ fn find_probe_that_misses_agent(
         container.sidecar.is_none()
             && entries(&container.spec["volumeMounts"]).iter().any(is_shared)
     });
+    let mentioned_words: HashSet<_> = workload.mentioned_words().collect();
     for driver in drivers {
         for probe in ["livenessProbe", "startupProbe"] {
             let request = &driver.spec[probe]["httpGet"];
@@ -480,7 +481,7 @@ fn find_probe_that_misses_agent(
             // The driver may serve a port itself if it declares the port, or has it as a setting.
             let may_be_open = is_declared(workload, port)
                 || !entries(&driver.spec["envFrom"]).is_empty()
-                || workload.mentioned_words().contains(&port.to_string())
+                || mentioned_words.contains(&*port.to_string())
                 || listeners.iter().any(|listener| listener.port == port);
             if may_be_open || request["path"] != "/livez" || !should_report(port) {
                 continue;
@@ -532,8 +533,9 @@ fn find_probe_with_unknown_port<'a>(
     let mut probes = workload
         .driver_candidates()
         .filter_map(|driver| Some((driver, probe_port(driver, liveness_http_get(driver))?)));
+    let mentioned_words: HashSet<_> = workload.mentioned_words().collect();
     probes.find(|(_, port)| {
-        !workload.mentioned_words().contains(&port.to_string())
+        !mentioned_words.contains(&*port.to_string())
             && http_listeners(workload).iter().all(|own| own.port != *port)
     })
 }

@@ -1,6 +1,6 @@
 //! Rules about whether the sidecars and the kubelet can find the driver's socket.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use super::{BREAKS, ManifestCheck};
@@ -137,35 +137,50 @@ fn report_missing_registrars(installation: &Installation<'_>, findings: &mut Rul
     if names.is_empty() {
         names.push(None);
     }
+    let registered_systems: HashSet<_> = registrars(installation)
+        .map(|(workload, ..)| (installation.driver_of(workload).name, workload.is_for_windows()))
+        .collect();
+    let node_plugins = node_plugins_by_driver(installation, &names);
     for name in &names {
-        // A pod whose driver is unknown may belong to any driver.
-        let may_belong = |workload: &Workload<'_>| {
-            let owner = installation.driver_of(workload).name;
-            owner.is_empty() || Some(owner) == *name
-        };
+        // A pod whose driver is unknown has the empty name, and may belong to any driver.
         let is_registered = |is_for_windows| {
-            registrars(installation).any(|(workload, ..)| {
-                workload.is_for_windows() == is_for_windows && may_belong(workload)
-            })
+            let mut owners = [name.unwrap_or_default(), ""].into_iter();
+            owners.any(|owner| registered_systems.contains(&(owner, is_for_windows)))
         };
-        let surely_belongs = |workload: &Workload<'_>| {
-            names.len() == 1 || name.is_some_and(|name| workload.mentioned_words().contains(name))
-        };
-        let mut has_node_pod = is_registered(false) || is_registered(true);
-        for workload in installation.workloads.iter().chain(&installation.other_workloads) {
-            if !surely_belongs(workload) || !is_node_plugin(workload) {
-                continue;
-            }
-            has_node_pod = true;
+        for workload in &node_plugins[name] {
             if !is_registered(workload.is_for_windows()) {
                 report_unregistered(workload, findings);
             }
         }
+        let has_node_pod =
+            is_registered(false) || is_registered(true) || !node_plugins[name].is_empty();
         if !has_node_pod {
             let driver = name.unwrap_or("the driver");
             findings.not_tested(format!("the manifests have no node pod of {driver}"));
         }
     }
+}
+
+/// Returns the node plugins that surely belong to each of the drivers with these names: those that
+/// mention the name, or all node plugins if there is only one driver.
+fn node_plugins_by_driver<'a>(
+    installation: &'a Installation<'a>,
+    names: &[Option<&'a str>],
+) -> HashMap<Option<&'a str>, Vec<&'a Workload<'a>>> {
+    let workloads = installation.workloads.iter().chain(&installation.other_workloads);
+    let node_plugins = workloads.filter(|workload| is_node_plugin(workload));
+    if let [only_name] = names {
+        return HashMap::from([(*only_name, node_plugins.collect())]);
+    }
+    let mut by_driver: HashMap<_, Vec<_>> = names.iter().map(|name| (*name, Vec::new())).collect();
+    for workload in node_plugins {
+        let words = workload.mentioned_words().map(Some);
+        let mentioned: HashSet<_> = words.filter(|word| by_driver.contains_key(word)).collect();
+        for name in mentioned {
+            by_driver.entry(name).or_default().push(workload);
+        }
+    }
+    by_driver
 }
 
 /// Whether a workload is the node plugin of a CSI driver. A node plugin is a DaemonSet with a
