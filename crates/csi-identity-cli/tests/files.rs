@@ -340,12 +340,12 @@ fn each_reader_names_the_reason_for_a_refusal_and_quotes_no_secret() {
 }
 
 #[test]
-fn switch_command_refuses_more_sidecars_than_its_limit() {
+fn each_sidecar_counts_towards_the_limit_of_switch_on_keys_and_values() {
     let sidecars = "{image: csi-attacher:v4.13.1},".repeat(1000);
     let first = format!("- {{kind: Pod, spec: {{containers: &all [{sidecars}]}}}}\n");
-    let others = "- {kind: Pod, spec: {containers: *all}}\n".repeat(100);
+    let others = "- {kind: Pod, spec: {containers: *all}}\n".repeat(151);
     run_on_files(SWITCH, &[format!("items:\n{first}{others}")])
-        .assert_exit(2, &["at most 100000 sidecars in the whole input, got 101000"]);
+        .assert_exit(2, &["at most 5000000 keys and values", "where each sidecar adds 30"]);
 }
 
 /// Runs a command with a limit on its data, and expects success.

@@ -50,10 +50,6 @@ const NO_SIDECARS_NOTE: &str = "nothing changed: the manifests have no pod with 
     deploy,ds,sts,sa,role,rolebinding,clusterrole,clusterrolebinding,csidriver,sc | csi-identity switch \
     --nodes --image=IMAGE >/dev/null`, and then set our sidecar images in the operator's settings";
 
-/// The limit on the sidecars in the input. Each can add some kilobytes of flags, RBAC rules and
-/// notes, and all of them must fit into 1 GiB.
-const MAX_SIDECARS: usize = 100_000;
-
 /// The options for replacing sidecars with [`switch`]. They correspond to the flags of the command
 /// `csi-identity switch`.
 #[derive(Clone, Debug, Default)]
@@ -105,18 +101,18 @@ pub enum Format {
 ///
 /// Fails if the documents have no Kubernetes objects, if an option does not fit the manifests, or
 /// if neither the manifests nor the options give a required value, such as a sidecar's version.
-/// Also fails for more than 100,000 sidecars.
+/// Also fails if the documents with their sidecars are above the limit on keys and values.
 pub fn switch(
     documents: &mut Documents,
     options: &Options,
     validate: Validate<'_>,
 ) -> io::Result<Vec<String>> {
-    let objects = documents.objects()?;
-    let (changes, summary) = find_changes(objects, options, validate)?;
+    documents.parse_written_text()?;
+    let (changes, summary) = find_changes(documents, options, validate)?;
     match options.format {
         Format::Manifests => documents.update(changes)?,
         Format::Kustomize => {
-            let component = kustomize::build_component(objects, &changes, options)?;
+            let component = kustomize::build_component(documents.objects(), &changes, options)?;
             documents.replace_all(component, changes.added_objects)?;
         }
     }
@@ -152,20 +148,17 @@ pub fn kube_version(text: &str) -> Result<Version, String> {
 
 /// Returns the workloads with their sidecars replaced, the objects that they need, and the summary.
 fn find_changes(
-    objects: &[Value],
+    documents: &Documents,
     options: &Options,
     validate: Validate<'_>,
 ) -> io::Result<(Changes, Summary)> {
+    let objects = documents.objects();
     if !objects.iter().any(|object| object["kind"].is_string()) {
         return Err(invalid_data("expected Kubernetes objects, got none"));
     }
     let installation = Installation::new(objects, None);
-    let sidecar_count = installation.workloads.iter().flat_map(Workload::sidecars).count();
-    if sidecar_count > MAX_SIDECARS {
-        return Err(invalid_data(format!(
-            "expected at most {MAX_SIDECARS} sidecars in the whole input, got {sidecar_count}"
-        )));
-    }
+    documents
+        .check_sidecar_count(installation.workloads.iter().flat_map(Workload::sidecars).count())?;
     let mut summary = Summary::new(check_options(&installation, options).map_err(invalid_data)?);
     let mut changes = Changes::default();
     let mut roles_and_bindings = Vec::new();

@@ -99,6 +99,11 @@ impl YamlReader {
         self.usage.limits_workloads = true;
     }
 
+    /// Fails if the input so far is above a limit once `switch` has replaced this many sidecars.
+    pub(crate) fn check_sidecar_count(&self, count: usize) -> Result<(), Limit> {
+        self.usage.check_sidecar_count(count)
+    }
+
     /// Runs the first pass over a part of a file, and adds the part to `outline`.
     ///
     /// `lines_before` is the number of lines that precede the part in its file. An error has the

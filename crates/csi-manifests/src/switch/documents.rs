@@ -19,6 +19,9 @@ use crate::yaml::value::PackedValue;
 #[derive(Default)]
 #[non_exhaustive]
 pub struct Documents {
+    /// The kustomize Component that precedes the documents. Its parts stay separate, because a
+    /// large text takes three times its memory while it grows.
+    component: Vec<String>,
     documents: Vec<Document>,
     /// The objects of all documents, with each List replaced by its items.
     objects: Vec<Value>,
@@ -76,16 +79,24 @@ impl Documents {
         self.documents.push(Document { text: text.to_owned(), values });
     }
 
-    /// Returns the objects in the documents, with each List replaced by its items.
-    ///
-    /// After an earlier `switch`, this method parses the result of that call.
-    pub(super) fn objects(&mut self) -> io::Result<&[Value]> {
+    /// Parses the result of an earlier `switch`, if there is one, so that it has objects again.
+    pub(super) fn parse_written_text(&mut self) -> io::Result<()> {
         if self.is_written {
             let mut parsed = Self::default();
             parsed.read(&self.to_string())?;
             *self = parsed;
         }
-        Ok(&self.objects)
+        Ok(())
+    }
+
+    /// Returns the objects in the documents, with each List replaced by its items.
+    pub(super) fn objects(&self) -> &[Value] {
+        &self.objects
+    }
+
+    /// Fails if the documents and the changes for this many sidecars take too much memory.
+    pub(super) fn check_sidecar_count(&self, count: usize) -> io::Result<()> {
+        Ok(self.reader.check_sidecar_count(count)?)
     }
 
     /// Rewrites the documents whose objects change, and appends the added objects as new documents.
@@ -111,14 +122,15 @@ impl Documents {
         self.append(new_objects)
     }
 
-    /// Discards all documents, and stores `first_document` followed by one document per object.
+    /// Discards all documents, and stores a kustomize Component followed by one document per object.
     pub(super) fn replace_all(
         &mut self,
-        first_document: String,
+        component: Vec<String>,
         objects: Vec<PackedValue>,
     ) -> io::Result<()> {
         self.start_writing();
-        self.documents = vec![Document { text: first_document, values: Vec::new() }];
+        self.documents.clear();
+        self.component = component;
         self.append(objects)
     }
 
@@ -140,11 +152,13 @@ impl Documents {
 
 impl fmt::Display for Documents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.component.iter().try_for_each(|part| f.write_str(part))?;
         for (index, Document { text, .. }) in self.documents.iter().enumerate() {
             let is_last = index + 1 == self.documents.len();
             // A first document in JSON needs a marker if more documents follow, because kubectl
             // reads the whole file as JSON if the file starts with a brace.
-            let needs_marker = index > 0 || (!is_last && text.trim_start().starts_with('{'));
+            let is_first = index == 0 && self.component.is_empty();
+            let needs_marker = !is_first || (!is_last && text.trim_start().starts_with('{'));
             let marker = if needs_marker && !is_document_marker(text) { "---\n" } else { "" };
             let newline = if is_last || text.ends_with('\n') { "" } else { "\n" };
             write!(f, "{marker}{text}{newline}")?;

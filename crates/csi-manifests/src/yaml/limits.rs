@@ -12,6 +12,9 @@ use serde_saphyr::granit_parser::Event;
 /// The limit on the size of all files together. An export of a whole cluster can be large.
 pub const MAX_INPUT_MIB: u32 = 64;
 const MAX_NODES: usize = 5_000_000;
+/// How many nodes take the same memory as the flags, RBAC rules and notes that `switch` can add for
+/// one sidecar.
+const NODES_PER_SIDECAR: usize = 30;
 /// The limit on one map or list, which takes twice its memory while it grows.
 const MAX_ENTRIES: usize = 1_000_000;
 /// The limit on all containers and their arguments. Each is parsed further, and then takes several
@@ -32,6 +35,7 @@ const MAX_COPIED_MIB: usize = 32;
 pub enum Limit {
     Size,
     Nodes,
+    NodesWithSidecars,
     Entries,
     ContainersAndArguments,
     Objects,
@@ -116,6 +120,11 @@ struct NodeSize {
 impl Usage {
     pub(super) fn add_file(&mut self, bytes: usize) -> Result<(), Limit> {
         add(&mut self.bytes, bytes, (MAX_INPUT_MIB as usize) << 20, Limit::Size)
+    }
+
+    pub(super) fn check_sidecar_count(&self, count: usize) -> Result<(), Limit> {
+        let is_above_limit = self.nodes + count * NODES_PER_SIDECAR > MAX_NODES;
+        if is_above_limit { Err(Limit::NodesWithSidecars) } else { Ok(()) }
     }
 
     fn add_objects(&mut self, count: usize) -> Result<(), Limit> {
@@ -260,6 +269,10 @@ impl fmt::Display for Limit {
         match self {
             Self::Size => write!(f, "{MAX_INPUT_MIB} MiB {ALL}"),
             Self::Nodes => write!(f, "{MAX_NODES} keys and values {ALL}"),
+            Self::NodesWithSidecars => write!(
+                f,
+                "{MAX_NODES} keys and values {ALL}, where each sidecar adds {NODES_PER_SIDECAR}"
+            ),
             Self::Entries => write!(f, "{MAX_ENTRIES} entries in a map or list"),
             Self::ContainersAndArguments => {
                 write!(f, "{MAX_CONTAINERS_AND_ARGUMENTS} containers and arguments {ALL}")
