@@ -59,7 +59,25 @@ def users(count: int) -> str:
 
 
 def drivers(count: int) -> str:
-    return "---\n".join(DRIVER.replace("acme", f"acme-{index}") for index in range(count))
+    """Returns drivers whose pods have no namespace, as in the output of `helm template`."""
+    driver = DRIVER.replace("controller, namespace: acme}\nspec", "controller}\nspec")
+    driver = driver.replace(": controller", ": acme-controller")
+    return "---\n".join(driver.replace("acme", f"acme-{index}") for index in range(count))
+
+
+def tenants(count: int) -> str:
+    def objects(index: int) -> str:
+        metadata = f"metadata:\n  name: login\n  namespace: team-{index}"
+        return (
+            f"apiVersion: storage.k8s.io/v1\nkind: StorageClass\nmetadata:\n  name: team-{index}\n"
+            "provisioner: disk.acme.io\nparameters:\n  csi.storage.k8s.io/provisioner-secret-name: login\n"
+            f"  csi.storage.k8s.io/provisioner-secret-namespace: team-{index}\n---\n"
+            f"{RBAC}\nkind: Role\n{metadata}\nrules:\n- {{apiGroups: [''], resources: [secrets], verbs: [get]}}\n---\n"
+            f"{RBAC}\nkind: RoleBinding\n{metadata}\nroleRef:\n  kind: Role\n  name: login\n"
+            "subjects:\n- kind: ServiceAccount\n  name: controller\n  namespace: acme\n---\n"
+        )
+
+    return "".join(map(objects, range(count)))
 
 
 INPUTS: dict[str, tuple[Callable[[int], str], int]] = {
@@ -67,6 +85,7 @@ INPUTS: dict[str, tuple[Callable[[int], str], int]] = {
     "a Role and a RoleBinding of one name in each namespace": (namespaces, 1000),
     "one binding with many users": (users, 4000),
     "many drivers": (drivers, 150),
+    "a StorageClass with its own Secret and Role for each namespace": (tenants, 1000),
 }
 
 

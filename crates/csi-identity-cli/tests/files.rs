@@ -348,6 +348,41 @@ fn each_sidecar_counts_towards_the_limit_of_switch_on_keys_and_values() {
         .assert_exit(2, &["at most 5000000 keys and values", "where each sidecar adds 30"]);
 }
 
+#[test]
+fn the_limit_on_flags_covers_all_sidecars_and_no_other_container() {
+    let pod = |image: &str| {
+        let flags = "--v=1,".repeat(1000);
+        let others = format!("{{image: {image}, args: *flags}},").repeat(500);
+        let containers = format!("[{{image: {image}, args: &flags [{flags}]}}, {others}]");
+        format!("{{apiVersion: v1, kind: Pod, spec: {{containers: {containers}}}}}")
+    };
+    run_on_files(VERIFY, &[DRIVER, &pod("shop:1")]).assert_exit(0, &[]);
+    run_on_files(VERIFY, &[DRIVER, &pod("csi-attacher:v4.13.1")])
+        .assert_exit(2, &["at most 500000 flags of sidecars"]);
+}
+
+#[test]
+fn the_limit_on_text_from_variables_covers_all_containers() {
+    // Each pod inserts 12.6 MiB.
+    let env = format!("{{name: A, value: x}}{}", ", {name: A, value: $(A)$(A)}".repeat(16));
+    let container = format!("{{name: a, env: [{env}], args: [{}]}}", "$(A),".repeat(200));
+    let pod = format!("---\n{{apiVersion: v1, kind: Pod, spec: {{containers: [{container}]}}}}\n");
+    for command in [SWITCH, VERIFY] {
+        run_on_files(command, &[DRIVER, &pod.repeat(2)]).assert_exit(0, &[]);
+        run_on_files(command, &[DRIVER, &pod.repeat(3)])
+            .assert_exit(2, &["at most 32 MiB of text from $(NAME) references"]);
+    }
+}
+
+#[test]
+fn a_long_variable_that_is_often_repeated_hides_no_other_flag() {
+    let networks = "10.0.0.0/16,".repeat(100);
+    let copies = "{name: B, value: $(A)}, ".repeat(20);
+    let env = format!("{{name: A, value: '{networks}'}}, {copies}{{name: ADDRESS, value: /wrong");
+    let text = DRIVER.replace("{name: ADDRESS, value: ", &env);
+    run_on_files(VERIFY, &[text]).assert_exit(1, &["CSI-ID-310:Deployment/controller/provisioner"]);
+}
+
 /// Runs a command with a limit on its data, and expects success.
 #[cfg(target_os = "linux")]
 #[track_caller]
@@ -385,15 +420,4 @@ fn switch_command_needs_at_most_seven_kilobytes_for_a_sidecar_that_lacks_all_per
         );
     }
     assert_fits_into(7 * COUNT, SWITCH, &text);
-}
-
-#[cfg(target_os = "linux")]
-#[test]
-fn variables_that_repeat_each_other_do_not_fill_the_memory() {
-    let env = format!("{{name: A, value: x}}{}", ", {name: A, value: $(A)$(A)}".repeat(16));
-    let container = format!("{{name: a, env: [{env}], args: [{}]}}", "$(A),".repeat(2000));
-    let pod = format!("{{apiVersion: v1, kind: Pod, spec: {{containers: [{container}]}}}}");
-    for command in [SWITCH, VERIFY] {
-        assert_fits_into(10_000, command, &format!("{DRIVER}---\n{pod}"));
-    }
 }

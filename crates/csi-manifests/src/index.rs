@@ -35,7 +35,7 @@ pub struct AccountBinding<'a> {
 }
 
 /// A lookup table whose entries have a key and a namespace, and in which many entries can have the
-/// same key. The namespace `None` matches any namespace, as in [`namespaces_may_match`].
+/// same key. The namespace `None` is chosen at installation, so it matches any namespace.
 #[derive(Debug)]
 pub struct NamespaceTable<'a, K, V> {
     /// The key and namespace of each value, sorted.
@@ -198,12 +198,6 @@ impl<'a, K: Ord + Copy, V> NamespaceTable<'a, K, V> {
     }
 }
 
-/// Whether two namespaces may be the same. `None` stands for a namespace that is chosen at
-/// installation, so it may equal any namespace.
-pub fn namespaces_may_match(left: Option<&str>, right: Option<&str>) -> bool {
-    left.is_none() || right.is_none() || left == right
-}
-
 /// Returns the kind, name and namespace of the role to which a binding refers.
 fn role_reference(binding: &Value) -> (&str, &str, Option<&str>) {
     let kind = text(&binding["roleRef"]["kind"]);
@@ -263,8 +257,8 @@ mod tests {
         for key in 0..4 {
             for wanted in namespaces.into_iter().chain([Some("other")]) {
                 let found: HashSet<_> = table.get(key, wanted).collect();
-                let matching =
-                    rows.iter().filter(|row| row.0 == key && namespaces_may_match(row.1, wanted));
+                let may_match = |namespace| wanted.is_none() || [None, wanted].contains(&namespace);
+                let matching = rows.iter().filter(|row| row.0 == key && may_match(row.1));
                 assert_eq!(found, matching.map(|row| &row.2).collect());
             }
         }

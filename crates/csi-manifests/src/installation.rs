@@ -13,7 +13,7 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::ptr;
+use std::{io, ptr};
 
 use serde_json::Value;
 
@@ -77,9 +77,13 @@ pub struct Driver<'a> {
 
 impl<'a> Installation<'a> {
     /// Finds the workloads and drivers among the objects, and assigns each workload to its driver.
-    pub fn new(objects: &'a [Value], running: Option<&'a dyn RunningDriver>) -> Self {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the containers are above a limit.
+    pub fn new(objects: &'a [Value], running: Option<&'a dyn RunningDriver>) -> io::Result<Self> {
         let running = DriverCapabilities(running);
-        let (workloads, other_workloads): (Vec<_>, _) = Workload::all(objects)
+        let (workloads, other_workloads): (Vec<_>, _) = Workload::all(objects)?
             .into_iter()
             .partition(|workload| workload.sidecars().any(|(_, sidecar)| !sidecar.jobs.is_empty()));
         let driver_names = find_driver_names(objects, &workloads, running);
@@ -100,7 +104,7 @@ impl<'a> Installation<'a> {
             }
         }
 
-        Self {
+        Ok(Self {
             objects: ObjectIndex::new(objects, |_| true),
             ignored_yaml: &[],
             parser: None,
@@ -112,7 +116,7 @@ impl<'a> Installation<'a> {
             objects_by_driver: group_objects_by_driver(objects),
             driver_by_workload,
             workloads_by_driver,
-        }
+        })
     }
 
     /// Whether the manifests contain a pod of a CSI driver.

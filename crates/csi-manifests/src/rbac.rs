@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use crate::index::{AccountBinding, ObjectIndex, namespaces_may_match};
+use crate::index::{AccountBinding, NamespaceTable, ObjectIndex};
 use crate::objects::{entries, kind_and_name, name, namespace, text};
 
 /// The name prefixes of built-in Kubernetes and OpenShift roles that grant nothing that a sidecar
@@ -41,6 +41,9 @@ pub struct AccountPermissions<'a> {
     objects: &'a ObjectIndex<'a>,
     /// The RoleBindings and ClusterRoleBindings that apply to the service account.
     pub bindings: Vec<&'a Value>,
+    /// The index of each entry in `bindings`, by whether it is a ClusterRoleBinding and by its
+    /// namespace. An account can have a RoleBinding in each namespace of a cluster.
+    binding_indexes: NamespaceTable<'a, bool, usize>,
     /// Whether the manifests have a ClusterRoleBinding that probably gives this service account the
     /// permissions of a CSI sidecar.
     ///
@@ -69,7 +72,11 @@ impl<'a> AccountPermissions<'a> {
                 is_bound_in_cluster = true;
             }
         }
-        Self { objects, bindings, is_bound_in_cluster }
+        let rows = bindings.iter().enumerate().map(|(index, binding)| {
+            (binding["kind"] == "ClusterRoleBinding", namespace(binding), index)
+        });
+        let binding_indexes = NamespaceTable::new(rows.collect());
+        Self { objects, bindings, binding_indexes, is_bound_in_cluster }
     }
 
     /// Decides whether the service account may use a verb on a resource.
@@ -108,17 +115,12 @@ impl<'a> AccountPermissions<'a> {
 
     /// Returns the service account's role bindings that can grant access to the objects in `scope`.
     fn bindings_in_scope(&self, scope: &Scope) -> impl Iterator<Item = &'a Value> {
-        self.bindings.iter().copied().filter(move |binding| {
-            if binding["kind"] == "ClusterRoleBinding" {
-                return true;
-            }
-            match scope {
-                Scope::Cluster => false,
-                Scope::Namespace(scope_namespace) | Scope::Object(scope_namespace, _) => {
-                    namespaces_may_match(namespace(binding), scope_namespace.as_deref())
-                }
-            }
-        })
+        let mut indexes: Vec<_> = self.binding_indexes.get(true, None).collect();
+        if let Scope::Namespace(namespace) | Scope::Object(namespace, _) = scope {
+            indexes.extend(self.binding_indexes.get(false, namespace.as_deref()));
+        }
+        indexes.sort();
+        indexes.into_iter().map(|index| self.bindings[*index])
     }
 
     /// Decides whether the role of one binding, with its aggregated roles, allows a request.

@@ -17,6 +17,7 @@ mod contradictions;
 mod documents;
 mod kustomize;
 mod metrics;
+mod namespaces;
 mod permissions;
 mod platform;
 mod pod;
@@ -34,6 +35,7 @@ use self::contradictions::find_contradictions;
 use self::documents::Changes;
 pub use self::documents::Documents;
 use self::metrics::MetricsPorts;
+use self::namespaces::ReleaseNamespaces;
 use self::permissions::{index_lasting_objects, missing_roles_and_bindings};
 use self::pod::{PodSwitcher, reason_to_skip_workload};
 use self::summary::{Summary, WorkloadNotes};
@@ -101,7 +103,7 @@ pub enum Format {
 ///
 /// Fails if the documents have no Kubernetes objects, if an option does not fit the manifests, or
 /// if neither the manifests nor the options give a required value, such as a sidecar's version.
-/// Also fails if the documents with their sidecars are above the limit on keys and values.
+/// Also fails if the containers are above a limit.
 pub fn switch(
     documents: &mut Documents,
     options: &Options,
@@ -156,10 +158,12 @@ fn find_changes(
     if !objects.iter().any(|object| object["kind"].is_string()) {
         return Err(invalid_data("expected Kubernetes objects, got none"));
     }
-    let installation = Installation::new(objects, None);
+    let installation = Installation::new(objects, None)?;
     documents
         .check_sidecar_count(installation.workloads.iter().flat_map(Workload::sidecars).count())?;
-    let mut summary = Summary::new(check_options(&installation, options).map_err(invalid_data)?);
+    let namespaces = ReleaseNamespaces::new(objects);
+    let general_notes = check_options(&installation, &namespaces, options).map_err(invalid_data)?;
+    let mut summary = Summary::new(general_notes);
     let mut changes = Changes::default();
     let mut roles_and_bindings = Vec::new();
     let index_by_address: HashMap<_, usize> = objects.iter().map(ptr::from_ref).zip(0..).collect();
@@ -178,9 +182,15 @@ fn find_changes(
                 .add_to_workload(&mut new_object, driver.name, &mut notes)
                 .map_err(error_about_workload(workload))?;
             let switched = Workload::new(&new_object);
-            let missing =
-                missing_roles_and_bindings(&rbac_objects, driver, &switched, options, &mut notes)
-                    .map_err(error_about_workload(workload))?;
+            let missing = missing_roles_and_bindings(
+                &rbac_objects,
+                &namespaces,
+                driver,
+                &switched,
+                options,
+                &mut notes,
+            )
+            .map_err(error_about_workload(workload))?;
             roles_and_bindings.extend(missing.iter().map(PackedValue::new));
         }
         if new_object != *workload.object {
@@ -206,6 +216,7 @@ fn parse_release(text: &str) -> Option<Version> {
 /// command replace a sidecar that the user wants to keep.
 fn check_options(
     installation: &Installation<'_>,
+    namespaces: &ReleaseNamespaces<'_>,
     options: &Options,
 ) -> Result<Vec<String>, String> {
     let workloads = &installation.workloads;
@@ -220,7 +231,7 @@ fn check_options(
             ));
         }
     }
-    let mut notes = find_contradictions(installation, options);
+    let mut notes = find_contradictions(installation, namespaces, options);
     for job in options.versions.keys() {
         if !all_sidecars().any(|(_, sidecar)| sidecar.has_job(*job)) {
             notes.push(format!("--sidecar-version: the manifests have no {}", job.binary()));

@@ -7,12 +7,11 @@ use serde_json::Value;
 
 use crate::command_line::HIDDEN;
 use crate::objects::{entries, text};
+use crate::yaml::limits::MAX_INSERTED_BYTES;
 
-/// References can insert this many times the text of a container's command line and variables, plus
-/// [`EXTRA_BYTES`]. Without a limit, the values grow exponentially if each variable refers several
-/// times to the previous variable.
-const MAX_GROWTH: usize = 2;
-const EXTRA_BYTES: usize = 256;
+/// The limit on one expanded value, because the values grow exponentially if each variable refers
+/// several times to the previous variable. Linux accepts no longer argument or variable.
+const MAX_EXPANDED_BYTES: usize = 128 << 10;
 
 /// The environment variables of one container.
 pub(crate) struct Variables<'a> {
@@ -20,8 +19,8 @@ pub(crate) struct Variables<'a> {
     pub(crate) values: BTreeMap<&'a str, Cow<'a, str>>,
     /// Whether the container has `envFrom`, which can define any variable.
     pub(crate) has_env_from: bool,
-    /// How many bytes further references can insert.
-    free_bytes: usize,
+    /// The size of the text that references have inserted so far.
+    pub(crate) inserted_bytes: usize,
 }
 
 impl<'a> Variables<'a> {
@@ -30,16 +29,12 @@ impl<'a> Variables<'a> {
     /// A variable with `valueFrom` gets [`HIDDEN`], the placeholder for an unknown value. The
     /// exception is a reference to `metadata.namespace`, which gets `pod_namespace` if that is set.
     pub(crate) fn of_container(container: &'a Value, pod_namespace: Option<&'a str>) -> Self {
-        let env = entries(&container["env"]);
-        let words = entries(&container["command"]).iter().chain(entries(&container["args"]));
-        let written = words.chain(env.iter().map(|variable| &variable["value"]));
-        let written_bytes: usize = written.map(|value| text(value).len()).sum();
         let mut variables = Self {
             values: BTreeMap::new(),
             has_env_from: !entries(&container["envFrom"]).is_empty(),
-            free_bytes: MAX_GROWTH * written_bytes + EXTRA_BYTES,
+            inserted_bytes: 0,
         };
-        for variable in env {
+        for variable in entries(&container["env"]) {
             let source = &variable["valueFrom"];
             let value = if source.is_null() {
                 variables.expand_value(&variable["value"])
@@ -55,7 +50,7 @@ impl<'a> Variables<'a> {
 
     /// Converts the YAML value of an argument or variable to text, and expands each `$(NAME)`.
     ///
-    /// The result is [`HIDDEN`] if the container's references insert too much text.
+    /// The result is [`HIDDEN`] if references make it too long.
     pub(crate) fn expand_value(&mut self, value: &'a Value) -> Cow<'a, str> {
         match value {
             Value::String(text) if !text.contains('$') => text.into(),
@@ -78,7 +73,12 @@ impl<'a> Variables<'a> {
             if let Some((name, after_reference)) = reference {
                 match self.values.get(name) {
                     Some(value) => {
-                        self.free_bytes = self.free_bytes.checked_sub(value.len())?;
+                        self.inserted_bytes = self.inserted_bytes.saturating_add(value.len());
+                        if self.inserted_bytes > MAX_INSERTED_BYTES
+                            || expanded.len() + value.len() > MAX_EXPANDED_BYTES
+                        {
+                            return None;
+                        }
                         expanded += value;
                     }
                     None if self.has_env_from => expanded += HIDDEN,
@@ -125,28 +125,11 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_build_on_each_other_stay_visible() {
-        let kubelet = "/var/snap/microk8s/common/var/lib/kubelet";
-        let spec = json!({
-            "args": ["--a=$(SOCKET)", "--b=$(SOCKET)", "--c=$(PLUGIN)/data", "--d=$(ROOT)/pods"],
-            "env": [
-                {"name": "ROOT", "value": kubelet},
-                {"name": "PLUGIN", "value": "$(ROOT)/plugins/disk.acme.io"},
-                {"name": "SOCKET", "value": "unix://$(PLUGIN)/csi.sock"},
-            ],
-        });
-        let arguments = Container::new(&spec, None).arguments().join(" ");
-        assert_eq!(arguments.matches(kubelet).count(), 4, "{arguments}");
-    }
-
-    #[test]
-    fn many_references_to_a_long_value_become_hidden_and_take_no_memory() {
-        let mut env = vec![json!({"name": "A", "value": "x"})];
-        env.extend(vec![json!({"name": "A", "value": "$(A)$(A)"}); 10]);
-        let spec = json!({"env": env, "args": vec!["--a=$(A)"; 1000]});
-        let container = Container::new(&spec, None);
-        assert_eq!(container.arguments()[999], HIDDEN);
-        assert!(container.arguments().concat().len() < 3 * spec.to_string().len());
+    fn a_value_that_grows_too_long_is_hidden_and_the_other_values_stay_visible() {
+        let mut env = vec![json!({"name": "A", "value": "x"}), json!({"name": "B", "value": "y"})];
+        env.extend(vec![json!({"name": "A", "value": "$(A)$(A)"}); 18]);
+        let spec = json!({"env": env, "args": ["$(A)", "--b=$(B)"]});
+        assert_eq!(Container::new(&spec, None).arguments(), [HIDDEN, "--b=y"]);
     }
 
     proptest! {

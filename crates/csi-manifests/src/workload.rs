@@ -12,6 +12,7 @@ use crate::objects::{entries, kind_and_name, name, namespace, text};
 use crate::recognition::{Implementation, Job, REPLACED_IMAGE_VARIABLE, Sidecar};
 use crate::sidecars::go::Syntax;
 use crate::variables::Variables;
+use crate::yaml::limits::{ContainerUsage, Limit};
 
 /// The kinds of Kubernetes objects that this crate searches for containers.
 const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
@@ -43,6 +44,8 @@ pub struct Container<'a> {
     command_line: Vec<String>,
     /// The name and the expanded value of each environment variable in `env`, sorted by name.
     variables: Vec<(&'a str, Cow<'a, str>)>,
+    /// The size of the text that `$(VARIABLE)` references have inserted.
+    inserted_bytes: usize,
     /// Whether the container has `envFrom`, which can define any environment variable.
     has_env_from: bool,
     /// The roles (such as provisioner) and flags of the container as a CSI sidecar, or `None` if it
@@ -57,8 +60,8 @@ impl<'a> Workload<'a> {
     /// Returns the workloads among the objects.
     ///
     /// A Pod or ReplicaSet is omitted if its owner is among the objects too, as in the output of
-    /// `kubectl get all`.
-    pub fn all(objects: &'a [Value]) -> Vec<Self> {
+    /// `kubectl get all`. Fails as soon as the containers are above a limit.
+    pub(crate) fn all(objects: &'a [Value]) -> Result<Vec<Self>, Limit> {
         let workloads: Vec<_> = objects
             .iter()
             .filter(|object| WORKLOAD_KINDS.contains(&text(&object["kind"])))
@@ -76,32 +79,39 @@ impl<'a> Workload<'a> {
                         && kinds_and_names.contains(&("Deployment", deployment)))
             })
         };
-        workloads
-            .iter()
-            .copied()
-            .filter(|object| !has_listed_owner(object))
-            .map(Self::new)
-            .collect()
+        let mut usage = ContainerUsage::default();
+        let mut parsed = Vec::new();
+        for object in workloads.into_iter().filter(|object| !has_listed_owner(object)) {
+            let mut containers = Vec::new();
+            for container in running_containers(object) {
+                let flags = container.sidecar.as_ref().map(|sidecar| sidecar.flags.values.len());
+                usage.add(flags.unwrap_or(0), container.inserted_bytes)?;
+                containers.push(container);
+            }
+            parsed.push(Self::with_containers(object, containers));
+        }
+        Ok(parsed)
     }
 
     /// Parses the containers of one Pod, or of one object with a pod template.
     pub fn new(object: &'a Value) -> Self {
-        let spec = &object["spec"];
-        let pod_spec = if object["kind"] == "Pod" { spec } else { &spec["template"]["spec"] };
-        let namespace = namespace(object);
-        let native_sidecars = entries(&pod_spec["initContainers"])
-            .iter()
-            .filter(|spec| spec["restartPolicy"] == "Always");
-        let container_specs = entries(&pod_spec["containers"]).iter().chain(native_sidecars);
-        let mut containers: Vec<_> =
-            container_specs.map(|spec| Container::new(spec, namespace)).collect();
+        Self::with_containers(object, running_containers(object).collect())
+    }
+
+    fn with_containers(object: &'a Value, mut containers: Vec<Container<'a>>) -> Self {
         containers.shrink_to_fit();
         if object["kind"] == "DaemonSet" {
             for container in &mut containers {
                 container.sidecar = container.sidecar.take().map(Sidecar::in_daemon_set);
             }
         }
-        Self { object, kind_and_name: kind_and_name(object), namespace, pod_spec, containers }
+        Self {
+            object,
+            kind_and_name: kind_and_name(object),
+            namespace: namespace(object),
+            pod_spec: pod_spec(object),
+            containers,
+        }
     }
 
     /// Returns the containers that are CSI sidecars.
@@ -209,7 +219,7 @@ impl<'a> Container<'a> {
             .chain(entries(&spec["args"]))
             .map(|word| variables.expand_value(word).into_owned())
             .collect();
-        let Variables { values, has_env_from, .. } = variables;
+        let Variables { values, has_env_from, inserted_bytes } = variables;
         let (binary, arguments) = if command.is_empty() {
             (None, &command_line[..])
         } else {
@@ -226,7 +236,17 @@ impl<'a> Container<'a> {
         // A map would reserve room for eleven variables.
         let mut variables = Vec::from_iter(values);
         variables.shrink_to_fit();
-        Self { spec, name, image, command_line, variables, has_env_from, sidecar, is_switched }
+        Self {
+            spec,
+            name,
+            image,
+            command_line,
+            variables,
+            inserted_bytes,
+            has_env_from,
+            sidecar,
+            is_switched,
+        }
     }
 
     /// Returns the value of an environment variable of the container. If the variable is not in
@@ -304,4 +324,21 @@ impl<'a> Container<'a> {
         };
         address.given().map(str::to_owned)
     }
+}
+
+/// Returns the `spec` of a Pod, or of the pod template of another workload.
+fn pod_spec(object: &Value) -> &Value {
+    let spec = &object["spec"];
+    if object["kind"] == "Pod" { spec } else { &spec["template"]["spec"] }
+}
+
+/// Parses the regular containers of a workload, and its init containers that keep running.
+fn running_containers(object: &Value) -> impl Iterator<Item = Container<'_>> {
+    let pod_spec = pod_spec(object);
+    let namespace = namespace(object);
+    let native_sidecars = entries(&pod_spec["initContainers"])
+        .iter()
+        .filter(|spec| spec["restartPolicy"] == "Always");
+    let specs = entries(&pod_spec["containers"]).iter().chain(native_sidecars);
+    specs.map(move |spec| Container::new(spec, namespace))
 }

@@ -3,7 +3,7 @@
 //! Each text is read twice. The first pass only counts the parser's events, so that input above a
 //! limit is refused before it takes memory. The second pass builds the values.
 
-mod limits;
+pub(crate) mod limits;
 pub(crate) mod outline;
 pub(crate) mod value;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::permissions::release_namespace;
+use super::namespaces::ReleaseNamespaces;
 use super::upstream_version::version_from_tag;
 use super::{Options, parse_release};
 use crate::installation::Installation;
@@ -19,11 +19,12 @@ use crate::workload::Workload;
 /// Returns a warning for each flag that contradicts the manifests.
 pub(super) fn find_contradictions(
     installation: &Installation<'_>,
+    namespaces: &ReleaseNamespaces<'_>,
     options: &Options,
 ) -> Vec<String> {
     let mut warnings = Vec::from_iter(check_sidecar_versions(installation, options));
     if let Some(namespace) = &options.namespace {
-        warnings.extend(check_namespace(installation, namespace));
+        warnings.extend(check_namespace(installation, namespaces, namespace));
     }
     if let Some(version) = options.kube_version {
         let mut objects = installation.objects.all.iter();
@@ -56,10 +57,14 @@ fn check_sidecar_versions(installation: &Installation<'_>, options: &Options) ->
 
 /// Returns a warning if the manifests show namespaces of the driver's pods, and `stated` is not one
 /// of those namespaces.
-fn check_namespace(installation: &Installation<'_>, stated: &str) -> Option<String> {
+fn check_namespace(
+    installation: &Installation<'_>,
+    namespaces: &ReleaseNamespaces<'_>,
+    stated: &str,
+) -> Option<String> {
     let mut shown = BTreeSet::new();
     for workload in &installation.workloads {
-        let in_bindings = || release_namespace(installation.objects.all, workload).ok();
+        let in_bindings = || namespaces.of_account(workload.service_account()).ok();
         shown.extend(workload.namespace.or_else(in_bindings));
         if shown.contains(stated) {
             return None;

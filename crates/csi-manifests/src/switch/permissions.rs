@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::Options;
+use super::namespaces::ReleaseNamespaces;
 use super::summary::WorkloadNotes;
 use crate::index::ObjectIndex;
 use crate::installation::Driver;
-use crate::objects::{entries, kind_and_name, name, namespace, of_kind, text};
+use crate::objects::{kind_and_name, name};
 use crate::rbac::{AccountPermissions, Scope, Verdict, split_resource};
 use crate::required_permissions::{
     LEASES, Likelihood, RequiredPermission, additional_permissions, required_permissions,
@@ -38,6 +39,7 @@ struct ContainerNeed {
 /// Compares the RBAC permissions that one workload needs with the permissions that it has.
 struct PermissionCheck<'a> {
     objects: &'a ObjectIndex<'a>,
+    namespaces: &'a ReleaseNamespaces<'a>,
     workload: &'a Workload<'a>,
     /// The permissions that the manifests give to the workload's service account.
     account: AccountPermissions<'a>,
@@ -70,6 +72,7 @@ pub(super) fn index_lasting_objects(objects: &[Value]) -> ObjectIndex<'_> {
 /// makes a node pod use the Kubernetes API, but the pod lacks its own service account or a token.
 pub(super) fn missing_roles_and_bindings(
     objects: &ObjectIndex<'_>,
+    namespaces: &ReleaseNamespaces<'_>,
     driver: Driver<'_>,
     workload: &Workload<'_>,
     options: &Options,
@@ -77,8 +80,14 @@ pub(super) fn missing_roles_and_bindings(
 ) -> Result<Vec<Value>, String> {
     let stated_namespace = workload.namespace.or(options.namespace.as_deref());
     let account = AccountPermissions::new(objects, workload.service_account(), stated_namespace);
-    let mut check =
-        PermissionCheck { objects, workload, account, stated_namespace, doubts: BTreeSet::new() };
+    let mut check = PermissionCheck {
+        objects,
+        namespaces,
+        workload,
+        account,
+        stated_namespace,
+        doubts: BTreeSet::new(),
+    };
     let needs = check.collect_needs(driver, options)?;
     let rules_by_namespace = check.missing_rules(&needs)?;
     for doubt in &check.doubts {
@@ -213,45 +222,9 @@ impl<'a> PermissionCheck<'a> {
     fn account_namespace(&self) -> Result<&'a str, String> {
         match self.stated_namespace {
             Some(namespace) => Ok(namespace),
-            None => release_namespace(self.objects.all, self.workload),
+            None => self.namespaces.of_account(self.workload.service_account()),
         }
     }
-}
-
-/// Infers the namespace into which the objects without a namespace are installed.
-///
-/// The subjects of role bindings show this namespace, because a ClusterRoleBinding must state the
-/// namespace of each service account. The workload's own service account is tried first.
-pub(super) fn release_namespace<'a>(
-    objects: &'a [Value],
-    workload: &Workload<'_>,
-) -> Result<&'a str, String> {
-    let account = workload.service_account();
-    if let Some(namespace) = namespace_in_bindings(objects, &[account]) {
-        return Ok(namespace);
-    }
-    let accounts_without_namespace: Vec<_> = of_kind(objects, "ServiceAccount")
-        .filter(|account| namespace(account).is_none())
-        .map(name)
-        .collect();
-    namespace_in_bindings(objects, &accounts_without_namespace).ok_or_else(|| {
-        format!("the manifests do not show the namespace of the service account {account}; add --namespace")
-    })
-}
-
-/// Returns the namespace that the role bindings state for the service accounts with these names.
-///
-/// Returns `None` if the bindings state no namespace, or several different namespaces.
-fn namespace_in_bindings<'a>(objects: &'a [Value], account_names: &[&str]) -> Option<&'a str> {
-    let namespaces: BTreeSet<_> = objects
-        .iter()
-        .flat_map(|binding| entries(&binding["subjects"]))
-        .filter(|subject| subject["kind"] == "ServiceAccount")
-        .filter(|subject| account_names.contains(&text(&subject["name"])))
-        .map(|subject| text(&subject["namespace"]))
-        .filter(|namespace| !namespace.is_empty())
-        .collect();
-    if namespaces.len() == 1 { namespaces.first().copied() } else { None }
 }
 
 /// Builds a role with these rules, and the binding of that role to the workload's service account.

@@ -17,9 +17,12 @@ const MAX_NODES: usize = 5_000_000;
 const NODES_PER_SIDECAR: usize = 30;
 /// The limit on one map or list, which takes twice its memory while it grows.
 const MAX_ENTRIES: usize = 1_000_000;
-/// The limit on all containers and their arguments. Each is parsed further, and then takes several
-/// times the memory of another node.
-const MAX_CONTAINERS_AND_ARGUMENTS: usize = 500_000;
+/// The limits on all containers, and on the flags of all sidecars. Each is parsed further, and then
+/// takes several times the memory of another node.
+const MAX_CONTAINERS: usize = 500_000;
+const MAX_SIDECAR_FLAGS: usize = 500_000;
+/// The limit on the text that `$(NAME)` references insert into the containers.
+pub(crate) const MAX_INSERTED_BYTES: usize = 32 << 20;
 /// The limit on the documents, and on the entries of lists with the key `items`. The first pass
 /// cannot tell a List from another object, because the kind may follow the items.
 const MAX_OBJECTS: usize = 500_000;
@@ -37,7 +40,9 @@ pub enum Limit {
     Nodes,
     NodesWithSidecars,
     Entries,
-    ContainersAndArguments,
+    Containers,
+    SidecarFlags,
+    InsertedText,
     Objects,
     Depth,
     WorkloadNodes,
@@ -51,11 +56,18 @@ pub(super) struct Usage {
     pub(super) limits_workloads: bool,
     bytes: usize,
     objects: usize,
-    containers_and_arguments: usize,
+    containers: usize,
     /// All nodes so far, including those that aliases repeat.
     nodes: usize,
     copied_nodes: usize,
     copied_bytes: usize,
+}
+
+/// How much the input has used of the limits that only the parsed containers show.
+#[derive(Default)]
+pub(crate) struct ContainerUsage {
+    sidecar_flags: usize,
+    inserted_bytes: usize,
 }
 
 /// The position of the parser in one text: the maps and lists that have started but not ended.
@@ -93,7 +105,6 @@ enum Child {
 enum Key {
     Items,
     Containers,
-    Arguments,
     Merge,
     /// A key in base64, which may be any of the other keys.
     Encoded,
@@ -135,12 +146,7 @@ impl Usage {
     fn add_entries(&mut self, key: Key, count: usize) -> Result<(), Limit> {
         match key {
             Key::Items => self.add_objects(count),
-            Key::Containers | Key::Arguments => add(
-                &mut self.containers_and_arguments,
-                count,
-                MAX_CONTAINERS_AND_ARGUMENTS,
-                Limit::ContainersAndArguments,
-            ),
+            Key::Containers => add(&mut self.containers, count, MAX_CONTAINERS, Limit::Containers),
             Key::Encoded => {
                 self.add_entries(Key::Items, count).and(self.add_entries(Key::Containers, count))
             }
@@ -154,6 +160,13 @@ impl Usage {
         let copied_bytes = size.bytes.saturating_mul(copies);
         add(&mut self.copied_bytes, copied_bytes, MAX_COPIED_MIB << 20, Limit::CopiedText)?;
         add(&mut self.nodes, size.nodes, MAX_NODES, Limit::Nodes)
+    }
+}
+
+impl ContainerUsage {
+    pub(crate) fn add(&mut self, sidecar_flags: usize, inserted_bytes: usize) -> Result<(), Limit> {
+        add(&mut self.sidecar_flags, sidecar_flags, MAX_SIDECAR_FLAGS, Limit::SidecarFlags)?;
+        add(&mut self.inserted_bytes, inserted_bytes, MAX_INSERTED_BYTES, Limit::InsertedText)
     }
 }
 
@@ -171,7 +184,6 @@ impl OpenNodes {
                 let as_key = match &**value {
                     "items" => Key::Items,
                     "containers" | "initContainers" => Key::Containers,
-                    "command" | "args" => Key::Arguments,
                     "<<" => Key::Merge,
                     _ => Key::Other,
                 };
@@ -243,7 +255,7 @@ impl OpenNodes {
         parent.has_containers |= match next {
             Child::ValueOf(Key::Containers | Key::Encoded) => true,
             // An object that has a list of workloads is not a workload itself.
-            Child::ValueOf(Key::Items | Key::Arguments | Key::Other) if size.is_list => false,
+            Child::ValueOf(Key::Items | Key::Other) if size.is_list => false,
             _ => size.has_containers,
         };
         if !matches!(next, Child::Key) {
@@ -274,8 +286,10 @@ impl fmt::Display for Limit {
                 "{MAX_NODES} keys and values {ALL}, where each sidecar adds {NODES_PER_SIDECAR}"
             ),
             Self::Entries => write!(f, "{MAX_ENTRIES} entries in a map or list"),
-            Self::ContainersAndArguments => {
-                write!(f, "{MAX_CONTAINERS_AND_ARGUMENTS} containers and arguments {ALL}")
+            Self::Containers => write!(f, "{MAX_CONTAINERS} containers {ALL}"),
+            Self::SidecarFlags => write!(f, "{MAX_SIDECAR_FLAGS} flags of sidecars {ALL}"),
+            Self::InsertedText => {
+                write!(f, "{} MiB of text from $(NAME) references {ALL}", MAX_INSERTED_BYTES >> 20)
             }
             Self::Objects => write!(f, "{MAX_OBJECTS} documents and List items {ALL}"),
             Self::Depth => write!(f, "{MAX_DEPTH} levels of nesting"),
@@ -335,16 +349,13 @@ mod tests {
     }
 
     #[test]
-    fn the_containers_and_arguments_of_all_pods_count_together() {
-        let text = "containers: &list [{args: [a, b]}, {command: [c]}]\n\
-            b: {initContainers: *list, c: [1], containers: {d: e}, command: f}";
-        for extra in ["containers: [{}]", "args: [a]"] {
-            let containers_and_arguments = MAX_CONTAINERS_AND_ARGUMENTS - 14;
-            let mut usage = Usage { containers_and_arguments, ..Usage::default() };
-            count(text, &mut usage).unwrap();
-            count(text, &mut usage).unwrap();
-            assert!(matches!(count(extra, &mut usage), Err(Limit::ContainersAndArguments)));
-        }
+    fn the_containers_of_all_pods_count_together() {
+        let text =
+            "containers: &list [{}, {}]\nb: {initContainers: *list, c: [1], containers: {d: e}}";
+        let mut usage = Usage { containers: MAX_CONTAINERS - 8, ..Usage::default() };
+        count(text, &mut usage).unwrap();
+        count(text, &mut usage).unwrap();
+        assert!(matches!(count("containers: [{}]", &mut usage), Err(Limit::Containers)));
     }
 
     #[test]

@@ -114,7 +114,8 @@ impl fmt::Debug for Manifests {
 ///
 /// # Errors
 ///
-/// Fails if the manifests contain no pod of a CSI driver, or if the profile is not Kubernetes.
+/// Fails if the manifests contain no pod of a CSI driver, if their containers are above a limit, or
+/// if the profile is not Kubernetes.
 pub fn check(
     manifests: &Manifests,
     driver: Option<&Observation>,
@@ -131,7 +132,8 @@ pub fn check(
 ///
 /// # Errors
 ///
-/// Fails if the manifests contain no pod of a CSI driver, or if the profile is not Kubernetes.
+/// Fails if the manifests contain no pod of a CSI driver, if their containers are above a limit, or
+/// if the profile is not Kubernetes.
 pub fn check_with_notes(
     manifests: &Manifests,
     driver: Option<&Observation>,
@@ -143,7 +145,7 @@ pub fn check_with_notes(
     }
     let started = Instant::now();
     let input = &manifests.input;
-    let mut installation = Installation::new(&input.objects, driver.map(|driver| driver as _));
+    let mut installation = Installation::new(&input.objects, driver.map(|driver| driver as _))?;
     installation.ignored_yaml = &input.ignored_yaml;
     installation.parser = options.parser;
     if !installation.has_driver_pod() {

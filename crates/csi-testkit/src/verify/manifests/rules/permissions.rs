@@ -1,7 +1,7 @@
 //! Rules about whether the service account of each sidecar has the RBAC permissions that the
 //! sidecar needs. A gap is one permission that a sidecar lacks or may lack.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use serde_json::json;
 
@@ -382,11 +382,7 @@ fn describe_gaps(resource: &str, gaps: &[&PermissionGap<'_>]) -> String {
 
 /// Joins words with commas, and leaves out duplicates.
 fn join_unique(words: impl Iterator<Item = String>) -> String {
-    let mut unique = Vec::new();
-    for word in words {
-        if !unique.contains(&word) {
-            unique.push(word);
-        }
-    }
+    let mut seen = HashSet::new();
+    let unique: Vec<_> = words.filter(|word| seen.insert(word.clone())).collect();
     unique.join(", ")
 }
