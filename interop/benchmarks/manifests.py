@@ -65,6 +65,10 @@ def drivers(count: int) -> str:
     return "---\n".join(driver.replace("acme", f"acme-{index}") for index in range(count))
 
 
+def copies(count: int) -> str:
+    return "---\n".join([DRIVER] * count)
+
+
 def tenants(count: int) -> str:
     def objects(index: int) -> str:
         metadata = f"metadata:\n  name: login\n  namespace: team-{index}"
@@ -85,6 +89,7 @@ INPUTS: dict[str, tuple[Callable[[int], str], int]] = {
     "a Role and a RoleBinding of one name in each namespace": (namespaces, 1000),
     "one binding with many users": (users, 4000),
     "many drivers": (drivers, 150),
+    "many copies of one driver": (copies, 100),
     "a StorageClass with its own Secret and Role for each namespace": (tenants, 1000),
 }
 

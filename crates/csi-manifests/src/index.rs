@@ -45,7 +45,7 @@ pub struct NamespaceTable<'a, K, V> {
 
 impl<'a> ObjectIndex<'a> {
     /// Indexes the objects for which `should_index` returns true.
-    pub fn new(all: &'a [Value], should_index: impl Fn(&Value) -> bool) -> Self {
+    pub fn new(all: &'a [Value], mut should_index: impl FnMut(&'a Value) -> bool) -> Self {
         let mut by_kind = HashMap::<_, Vec<_>>::new();
         let mut by_kind_and_name = Vec::new();
         for object in all.iter().filter(|object| should_index(object)) {

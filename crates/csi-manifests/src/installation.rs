@@ -345,8 +345,10 @@ fn drivers_of_each_workload<'a>(
 }
 
 /// Groups the CSIDriver objects, StorageClasses and other classes by the name of their driver.
+/// Equal objects count once, because each release of a chart can repeat them.
 fn group_objects_by_driver(objects: &[Value]) -> HashMap<&str, Vec<&Value>> {
     let mut objects_by_driver = HashMap::<_, Vec<_>>::new();
+    let mut distinct_objects = HashSet::new();
     for object in objects {
         let driver_name = if object["kind"] == "CSIDriver" {
             Some(name(object))
@@ -354,7 +356,9 @@ fn group_objects_by_driver(objects: &[Value]) -> HashMap<&str, Vec<&Value>> {
             // The kinds of classes name their driver in different fields.
             ["provisioner", "driver", "driverName"].iter().find_map(|field| object[field].as_str())
         };
-        if let Some(driver_name) = driver_name {
+        if let Some(driver_name) = driver_name
+            && distinct_objects.insert(object)
+        {
             objects_by_driver.entry(driver_name).or_default().push(object);
         }
     }

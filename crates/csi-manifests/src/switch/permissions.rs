@@ -4,7 +4,7 @@
 //! The generated roles never grant access to Secrets. If the manifests cannot show whether a
 //! controller lacks a permission, the summary asks the user to check the permissions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ use super::namespaces::ReleaseNamespaces;
 use super::summary::WorkloadNotes;
 use crate::index::ObjectIndex;
 use crate::installation::Driver;
-use crate::objects::{kind_and_name, name};
+use crate::objects::{kind_and_name, name, text};
 use crate::rbac::{AccountPermissions, Scope, Verdict, split_resource};
 use crate::required_permissions::{
     LEASES, Likelihood, RequiredPermission, additional_permissions, required_permissions,
@@ -24,6 +24,7 @@ use crate::workload::Workload;
 /// adds.
 const ROLE_NAME_PREFIX: &str = "csi-identity:";
 const RBAC_API_GROUP: &str = "rbac.authorization.k8s.io";
+const RBAC_KINDS: [&str; 4] = ["Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"];
 
 /// The rules of one RBAC role: the allowed verbs for each resource.
 type VerbsByResource = BTreeMap<&'static str, BTreeSet<&'static str>>;
@@ -56,12 +57,15 @@ struct PermissionCheck<'a> {
 ///
 /// Helm hooks are omitted, because Helm may delete the role of a hook while the driver runs. The
 /// roles that an earlier run of `csi-identity switch` has added are omitted too, so that a second
-/// run has the same result as the first.
+/// run has the same result as the first. Equal roles and bindings count once, because each release
+/// of a chart can repeat them.
 pub(super) fn index_lasting_objects(objects: &[Value]) -> ObjectIndex<'_> {
+    let mut rbac_objects = HashSet::new();
     ObjectIndex::new(objects, |object| {
         let is_helm_hook = !object["metadata"]["annotations"]["helm.sh/hook"].is_null();
         let is_from_switch = name(object).starts_with(ROLE_NAME_PREFIX);
-        !is_helm_hook && !is_from_switch
+        let is_rbac = RBAC_KINDS.contains(&text(&object["kind"]));
+        !is_helm_hook && !is_from_switch && (!is_rbac || rbac_objects.insert(object))
     })
 }
 

@@ -133,16 +133,22 @@ pub(super) static RULES: &[ManifestCheck] = checks![
         reason: "If both pods are on one node, the second sidecar exits, or its pod stays Pending.",
         fix: "Give each pod its own port in --http-endpoint or --health-port, and in its probes.",
         test: |installation, findings| {
-            let by_port = listeners_by_port(installation);
+            let mut rivals_by_port = listeners_by_port(installation);
+            for rivals in rivals_by_port.values_mut() {
+                rivals.retain(|rival| occupies_all_selected_nodes(rival.workload));
+            }
             for workload in installation
                 .workloads
                 .iter()
                 .filter(|workload| workload.pod_spec["hostNetwork"] == true)
             {
+                let is_daemon_set = workload.object["kind"] == "DaemonSet";
                 for listener in http_listeners(workload) {
-                    let mut rivals =
-                        by_port[&listener.port].iter().filter(|rival| rival.overlaps(&listener));
-                    match rivals.find(|rival| shares_nodes_with(rival.workload, workload)) {
+                    // Two DaemonSets are not compared.
+                    let rivals =
+                        if is_daemon_set { &[][..] } else { &rivals_by_port[&listener.port] };
+                    let mut rivals = rivals.iter().filter(|rival| rival.overlaps(&listener));
+                    match rivals.find(|rival| selects_all_nodes_of(rival.workload, workload)) {
                         Some(rival) => findings.fail(
                             listener.case(),
                             format!(
@@ -193,16 +199,18 @@ impl HttpListener<'_> {
     }
 }
 
-/// Whether `daemon_set` is a DaemonSet with `hostNetwork` that runs on every node on which the pods
-/// of `other` can run. Returns false if `other` is a DaemonSet too. Taints are ignored.
-fn shares_nodes_with(daemon_set: &Workload<'_>, other: &Workload<'_>) -> bool {
-    let mut selector = daemon_set.pod_spec["nodeSelector"].as_object().into_iter().flatten();
-    other.object["kind"] != "DaemonSet"
-        && daemon_set.object["kind"] == "DaemonSet"
-        && daemon_set.pod_spec["hostNetwork"] == true
-        && daemon_set.pod_spec["affinity"]["nodeAffinity"].is_null()
-        && selector
-            .all(|(key, value)| *value == "linux" || other.pod_spec["nodeSelector"][key] == *value)
+/// Whether a workload is a DaemonSet that uses the host network of every node that its
+/// `nodeSelector` selects. Taints are ignored.
+fn occupies_all_selected_nodes(workload: &Workload<'_>) -> bool {
+    workload.object["kind"] == "DaemonSet"
+        && workload.pod_spec["hostNetwork"] == true
+        && workload.pod_spec["affinity"]["nodeAffinity"].is_null()
+}
+
+/// Whether the `nodeSelector` of `workload` selects every node on which the pods of `other` can run.
+fn selects_all_nodes_of(workload: &Workload<'_>, other: &Workload<'_>) -> bool {
+    let mut selector = workload.pod_spec["nodeSelector"].as_object().into_iter().flatten();
+    selector.all(|(key, value)| *value == "linux" || other.pod_spec["nodeSelector"][key] == *value)
 }
 
 /// Reports a Deployment if two of its pods can listen on the same host port of one node, for
