@@ -19,7 +19,7 @@ pub(crate) struct Variables<'a> {
     pub(crate) values: BTreeMap<&'a str, Cow<'a, str>>,
     /// Whether the container has `envFrom`, which can define any variable.
     pub(crate) has_env_from: bool,
-    /// The size of the text that references have inserted so far.
+    /// The size of the text that the references so far stand for, also in values that are hidden.
     pub(crate) inserted_bytes: usize,
 }
 
