@@ -42,12 +42,17 @@ use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 #[global_allocator]
 static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
 
+type Cli = CommandLine<Command>;
+/// The command line with only the agent. Its parser runs no code of the other commands, which would
+/// stay in the agent's resident memory.
+type AgentCli = CommandLine<AgentOnly>;
+
 /// Replace the sidecars of a CSI driver, serve its Identity service, and test it
 #[derive(Debug, Parser)]
 #[command(name = "csi-identity", version = env!("VERSION"), propagate_version = true, after_help = EXIT_CODES)]
-struct Cli {
+struct CommandLine<C: Subcommand> {
     #[command(subcommand)]
-    command: Command,
+    command: C,
     /// Log debug messages; use twice to log the gRPC and HTTP transport too
     #[arg(short, long, global = true, action = ArgAction::Count, display_order = 900)]
     verbose: u8,
@@ -99,6 +104,11 @@ enum Command {
     Man(completions_and_man::ManCommand),
 }
 
+#[derive(Debug, Subcommand)]
+enum AgentOnly {
+    Agent(Box<agent::AgentCommand>),
+}
+
 fn main() -> ExitCode {
     // The upstream sidecars exit with 1 after any error, and our own commands exit with 2.
     let (cli, failure_code) = match sidecars::parse_as_sidecar(std::env::args_os()) {
@@ -126,7 +136,10 @@ fn main() -> ExitCode {
 /// or request the help or the version.
 fn parse_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Cli {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    let matches = short_help::shorten(Cli::command()).try_get_matches_from(&args);
+    // The full parser handles the other commands, and words all errors and the help.
+    let matches = AgentCli::command()
+        .try_get_matches_from(&args)
+        .or_else(|_| short_help::shorten(Cli::command()).try_get_matches_from(&args));
     let matches = matches.unwrap_or_else(|error| {
         if error.kind() == ErrorKind::DisplayVersion && has_value_after_version_flag(&args) {
             let message = "--version takes no value, and prints the version of csi-identity; \

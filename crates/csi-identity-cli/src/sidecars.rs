@@ -15,7 +15,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, CommandFactory};
 use csi_manifests::sidecars::{Flag, Job, Translation};
 
-use crate::{Cli, Command};
+use crate::{AgentCli, Cli, Command};
 
 /// Parses the command line of an upstream sidecar into the equivalent `csi-identity agent` command.
 /// Returns `None` if the binary was not started under the name of a sidecar.
@@ -60,7 +60,7 @@ pub(crate) fn parse_as_sidecar(args: impl IntoIterator<Item = OsString>) -> Opti
 /// Returns a function that checks whether `csi-identity agent` accepts a single command-line
 /// argument, such as `--timeout=5s`.
 pub(crate) fn agent_argument_validator() -> impl Fn(&str) -> Result<(), String> {
-    let parser = RefCell::new(Cli::command().args_override_self(true));
+    let parser = RefCell::new(AgentCli::command().args_override_self(true));
     move |argument| {
         let line = ["csi-identity", "agent", "--endpoint=/csi.sock", argument];
         let Err(error) = parser.borrow_mut().try_get_matches_from_mut(line) else { return Ok(()) };
