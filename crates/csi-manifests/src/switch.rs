@@ -103,7 +103,8 @@ pub enum Format {
 ///
 /// Fails if the documents have no Kubernetes objects, if an option does not fit the manifests, or
 /// if neither the manifests nor the options give a required value, such as a sidecar's version.
-/// Also fails if the containers are above a limit.
+/// The function also fails if the manifests have too many sidecars or sidecar flags, or if their
+/// `$(NAME)` references expand to more than 32 MiB.
 pub fn switch(
     documents: &mut Documents,
     options: &Options,

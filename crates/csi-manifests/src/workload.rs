@@ -233,7 +233,7 @@ impl<'a> Container<'a> {
             spec["image"] != **replaced_image && !image.is_upstream_release()
         });
         let sidecar = Sidecar::recognize(name, image, binary, arguments, is_switched);
-        // A map would reserve room for eleven variables.
+        // A list takes less memory than a BTreeMap, which allocates at least eleven entries.
         let mut variables = Vec::from_iter(values);
         variables.shrink_to_fit();
         Self {
