@@ -4,17 +4,16 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context, ensure};
-use csi_identity::{decode_text, read_text};
-use csi_manifests::files::{FileError, InputFile};
-use csi_manifests::yaml::{MAX_INPUT_MIB, YamlReader};
+use csi_identity::decode_text;
+use csi_manifests::yaml::{Limit, MAX_INPUT_MIB};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
-/// Reads all manifest files, and passes them to `add`. An entry of `paths` may also be a directory,
-/// or `-` for standard input, which has no name.
+/// Passes the path and the text of each manifest file to `add`. An entry of `paths` may also be a
+/// directory, or `-` for standard input, which has no path.
 pub(crate) fn read_manifest_files(
     paths: &[PathBuf],
-    add: impl FnOnce(Vec<InputFile<'_>>) -> Result<(), FileError>,
+    mut add: impl FnMut(Option<&Path>, &str) -> io::Result<()>,
 ) -> anyhow::Result<()> {
     let cannot_use = |path: Option<&Path>| match path {
         Some(path) => format!("cannot use {}", path.display()),
@@ -30,34 +29,34 @@ pub(crate) fn read_manifest_files(
         }
     }
 
-    // Reading stops at the limit, so that too large an input does not fill the memory.
-    let mut size_check = YamlReader::default();
     let mut read = |file: Option<&Path>| {
         let text = match file {
-            Some(file) => read_text(file, MAX_INPUT_MIB)?,
+            Some(file) => read_text(fs::File::open(file)?)?,
             None => read_pipe(io::stdin())?,
         };
-        anyhow::Ok(size_check.start_file(text)?)
+        anyhow::Ok(add(file, &text)?)
     };
-    let mut input = Vec::new();
     for file in files.iter().map(Option::as_deref) {
-        let text = read(file).with_context(|| cannot_use(file))?;
-        input.push(InputFile { name: file.map(|file| file.display().to_string()), text });
+        read(file).with_context(|| cannot_use(file))?;
     }
-    add(input).map_err(|FileError { index, error }| {
-        anyhow::Error::new(error).context(cannot_use(files[index].as_deref()))
-    })
+    Ok(())
+}
+
+/// Reads and decodes one file. Reading stops at the limit, so that no input fills the memory.
+fn read_text(input: impl io::Read) -> io::Result<String> {
+    let max_bytes = u64::from(MAX_INPUT_MIB) << 20;
+    let mut bytes = Vec::new();
+    if io::copy(&mut input.take(max_bytes + 1), &mut bytes)? > max_bytes {
+        return Err(Limit::Size.into());
+    }
+    decode_text(&bytes)
 }
 
 /// Reads all text from standard input, and fails if the input is empty or too large.
 ///
 /// This function takes a reader, because opening /dev/stdin fails if standard input is a socket.
 fn read_pipe(input: impl io::Read) -> anyhow::Result<String> {
-    let max_bytes = u64::from(MAX_INPUT_MIB) << 20;
-    let mut bytes = Vec::new();
-    io::copy(&mut input.take(max_bytes + 1), &mut bytes)?;
-    ensure!(bytes.len() as u64 <= max_bytes, "expected at most {MAX_INPUT_MIB} MiB");
-    let text = decode_text(&bytes)?;
+    let text = read_text(input)?;
     // A failed `helm template` gives empty input. The command must then fail, instead of
     // succeeding with only the other files.
     ensure!(

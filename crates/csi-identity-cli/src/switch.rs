@@ -9,7 +9,7 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use csi_identity::{Check, decode_text, printable, read_text};
 use csi_manifests::sidecars::{Job, Version};
 use csi_manifests::switch::{self, Config, Documents, Options, kube_version, sidecar_version};
@@ -82,7 +82,7 @@ impl SwitchCommand {
             "expected manifests in a pipe or in a file, got a terminal"
         );
         let mut documents = Documents::default();
-        read_manifest_files(&self.files, |files| documents.read_all(files))?;
+        read_manifest_files(&self.files, |_, text| documents.read(text))?;
         let summary = self.apply(&mut documents)?;
         let mut out = BufWriter::new(out);
         write!(out, "{documents}")?;
@@ -141,7 +141,9 @@ fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow:
             _ => bail!("expected a ca_file next to {}, got {ca_path}", path.display()),
         };
         Check::validate_ca_file(&*file)?;
-        let certificates = read_text(&*file, 1)?;
+        // A ConfigMap holds at most 1 MiB.
+        let certificates = read_text(&*file, 1)
+            .with_context(|| format!("cannot put the ca_file {ca_path} into a ConfigMap"))?;
         ensure!(
             !certificates.contains("PRIVATE KEY"),
             "{ca_path} has a private key, which a ConfigMap would reveal"

@@ -159,6 +159,100 @@ fn a_ca_file_is_read_in_each_encoding() {
 }
 
 #[test]
+fn switch_command_names_a_ca_file_that_is_too_large_for_a_config_map() {
+    let certificate = include_str!("../../csi-controllers/tests/certificates/ca.crt");
+    let directory = temp_dir();
+    let config = directory.path().join("config.yaml");
+    fs::write(&config, "checks: [{name: a, http: {url: 'https://localhost', ca_file: ca.crt}}]")
+        .unwrap();
+    fs::write(
+        directory.path().join("ca.crt"),
+        certificate.repeat((1 << 20) / certificate.len() + 1),
+    )
+    .unwrap();
+    run_on_files(&format!("{SWITCH} --config={}", config.display()), &[DRIVER])
+        .assert_exit(2, &["ca.crt", "at most 1 MiB"]);
+}
+
+/// Returns a pod that `switch` rewrites. The further lines start in line 5.
+fn pod_with(lines: &str) -> String {
+    let spec = "spec: {containers: [{name: a, image: 'csi-attacher:v4.13.1'}]}";
+    format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: a}}\n{spec}\n{lines}\n")
+}
+
+#[track_caller]
+fn assert_rewrites(lines: &str, expected: &str) {
+    let output = run_on_files(SWITCH, &[pod_with(lines) + "last: field"]);
+    output.assert_exit(0, &["example.org/tools:7"]);
+    assert!(output.stdout.contains(&format!("\n{expected}\nlast: field")), "{}", output.stdout);
+}
+
+#[test]
+fn switch_command_keeps_text_that_looks_like_a_number_or_a_boolean() {
+    for text in
+        ["0x600a0b8000aa11bb22cc33dd44ee55ff", "+0xffffffffffffffff", "tRue", "nULL", ".iNf"]
+    {
+        assert_rewrites(&format!("x: {text}"), &format!("x: \"{text}\""));
+    }
+}
+
+#[test]
+fn switch_command_keeps_each_number() {
+    assert_rewrites("x: 123456789.12345679", "x: 123456789.12345679");
+    assert_rewrites("x: [08, 010, 1_0_, 0X1f, 0b-11]", "x:\n- 8.0\n- 8\n- 10\n- 31\n- -3");
+}
+
+#[test]
+fn switch_command_writes_keys_as_kubernetes_reads_them() {
+    assert_rewrites(
+        "x: {on: a, 0x10: b, 1.10: c, 1e6: d}",
+        "x:\n  \"true\": a\n  \"16\": b\n  \"1.1\": c\n  \"1e+06\": d",
+    );
+}
+
+#[test]
+fn a_merge_key_overrides_the_keys_above_it_but_not_those_below_it() {
+    assert_rewrites(
+        "base: &base {tier: base, zone: base}\nx:\n  tier: own\n  <<: *base\n  zone: own",
+        "x:\n  tier: base\n  zone: own",
+    );
+}
+
+#[test]
+fn a_comment_can_follow_a_document_marker_without_a_space() {
+    let commented = DRIVER.replace("\n---\n", "\n---# part: controller\n");
+    run_on_files(VERIFY, &[&commented]).assert_exit(0, &[]);
+    let mut output = run_on_files(SWITCH, &[commented]);
+    output.stdout = output.stdout.replace("---# part: controller", "---");
+    assert_eq!(output.stdout, run_on_files(SWITCH, &[DRIVER]).stdout);
+}
+
+#[test]
+fn yaml_that_kubernetes_reads_differently_is_refused_with_its_line_and_the_remedy() {
+    for (lines, line, remedy) in [
+        ("...\nkind: Secret", "line 6", "start it with a line `---`"),
+        ("---kind: Secret", "line 5", "start a new line"),
+        ("x: [nas:]", "line 5", "put the value in quotes"),
+        ("x: [?a]", "line 5", "put the value in quotes"),
+        ("x: &a:b c", "line 5", "only letters, digits"),
+        ("x: .inf", "line 5", "put the value in quotes"),
+        ("~: x", "line 5", "put the key in quotes"),
+    ] {
+        for command in [SWITCH, VERIFY] {
+            run_on_files(command, &[pod_with(lines)]).assert_exit(2, &[line, remedy]);
+        }
+    }
+}
+
+#[test]
+fn a_unicode_line_break_stops_switch_only_in_a_document_that_it_rewrites() {
+    let field = "x: 'a \u{2028} b'";
+    run_on_files(SWITCH, &[pod_with(field)]).assert_exit(2, &["Pod/a: line 5", "as an escape"]);
+    let output = run_on_files(SWITCH, &[pod_with(&format!("---\n{field}"))]);
+    assert!(output.code == 0 && output.stdout.contains(field), "{output:#?}");
+}
+
+#[test]
 fn the_items_of_a_list_can_share_one_anchor() {
     let items = |first: &str, others: &str| -> String {
         (0..300).map(|index| config_map(index, if index == 0 { first } else { others })).collect()
@@ -194,37 +288,11 @@ fn the_limit_on_aliases_covers_all_documents_and_all_files() {
 }
 
 #[test]
-fn the_limit_on_the_size_covers_all_files() {
-    let invalid = format!("a: b: c\n#{}", "x".repeat(33 << 20));
-    run_on_files(SWITCH, &[&invalid; 2])
-        .assert_exit(2, &["1.yaml", "at most 64 MiB in the whole input"]);
-}
-
-#[test]
-fn input_above_a_limit_is_refused_before_any_object_is_built() {
-    // Only building this document shows that the commands cannot use it.
-    const KUSTOMIZATION: &str = "resources: [driver.yaml]\n";
-    let entries = "1,".repeat(500_000);
-    let workload = format!("---\nspec: {{containers: []}}\nextra:\n- [{entries}]\n");
-    run_on_files(SWITCH, &[KUSTOMIZATION, &workload]).assert_exit(
-        2,
-        &["1.yaml", "line 2: expected at most 500000 keys and values in a workload"],
-    );
-    for command in [SWITCH, VERIFY] {
-        run_on_files(command, &[KUSTOMIZATION]).assert_exit(2, &["got a kustomization"]);
-        for (text, limit) in [
-            (format!("---\n{}{}", "[".repeat(65), "]".repeat(65)), "64 levels"),
-            // The scan stops before the syntax error.
-            (
-                format!("---\nitems:\n{}- @", "- 1\n".repeat(500_010)),
-                "500000 documents and List items",
-            ),
-        ] {
-            run_on_files(command, &[KUSTOMIZATION, &text]).assert_exit(2, &["1.yaml", limit]);
-            run_on_files(command, &[KUSTOMIZATION.to_owned() + &text])
-                .assert_exit(2, &["0.yaml", limit]);
-        }
-    }
+fn the_limit_on_the_size_covers_all_files_and_names_the_remedy() {
+    let limit = "at most 64 MiB in the whole input; export only the driver's objects";
+    let crd = format!("kind: CustomResourceDefinition\n#{}", "x".repeat(33 << 20));
+    run_on_files(SWITCH, &[&crd; 2]).assert_exit(2, &["1.yaml", limit]);
+    run_on_files(VERIFY, &[crd.repeat(2)]).assert_exit(2, &["0.yaml", limit]);
 }
 
 #[test]
@@ -251,58 +319,12 @@ fn switch_command_keeps_the_text_of_a_crd_that_lacks_its_separator() {
 }
 
 #[test]
-fn the_limit_on_list_items_names_the_line_of_the_first_item_above_it() {
-    // The document itself is one object, and the items start in line 2.
-    let list = format!("items:\n{}", "- 1\n".repeat(500_010));
-    run_on_files(VERIFY, &[list]).assert_exit(2, &["line 500001: expected at most 500000"]);
-}
-
-#[test]
-fn a_rule_reports_a_thousand_findings_that_are_not_accepted_and_counts_the_others() {
+fn a_rule_reports_each_of_many_findings() {
     let maps =
         (0..1200).map(|index| format!("---\nkind: ConfigMap\nmetadata: {{name: c{index}}}\n"));
     let text = DRIVER.to_owned() + &maps.collect::<String>();
     let all = run_on_files(VERIFY, &[&text]);
-    all.assert_exit(1, &["only 1000 findings are shown, and 200 are not"]);
-    assert_eq!(all.json()["findings"].as_array().unwrap().len(), 1000);
-
-    let first = all.json()["findings"][0]["case"].as_str().unwrap().to_owned();
-    let last = first.replace("/c0", "/c1199");
-    let output = run_on_files(&format!("verify --skip={first},{last} --manifests"), &[&text]);
-    output.assert_exit(1, &["ConfigMap/c1000", "and 198 are not"]);
-    assert!(!output.stdout.contains("no finding has the accepted case"));
-}
-
-#[test]
-fn a_repeated_finding_does_not_count_towards_the_thousand() {
-    let sidecar = DRIVER.lines().find(|line| line.contains("name: attacher")).unwrap();
-    let faulty = sidecar.replace("-leader-election", "-leader-election, --turbo") + "\n";
-    let output = run_on_files(VERIFY, &[DRIVER.replace(sidecar, &faulty.repeat(1100))]);
-    output.assert_exit(1, &["turbo"]);
-    assert!(!output.stdout.contains("findings are shown"), "{output:#?}");
-}
-
-#[test]
-fn a_rule_says_that_it_omits_reasons_for_untested_objects() {
-    let drivers = (0..1200).map(|index| {
-        format!(
-            "---\napiVersion: storage.k8s.io/v1\nkind: CSIDriver\nmetadata: {{name: d{index}.io}}\n"
-        )
-    });
-    let output = run_on_files(VERIFY, &[DRIVER.to_owned() + &drivers.collect::<String>()]);
-    assert!(output.stdout.contains("reasons after the first 1000 are not shown"));
-}
-
-#[test]
-fn many_repeated_keys_neither_fill_the_report_nor_hide_a_missing_separator() {
-    let map = "kind: ConfigMap\napiVersion: v1\nmetadata: {name: a}\ndata:\n";
-    let repeated: String =
-        (0..1500).map(|index| format!("  k{index}: a\n  k{index}: b\n")).collect();
-    let joined = "kind: Secret\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: b}\n";
-    let text = format!("{DRIVER}---\n{map}{repeated}---\n{joined}");
-    let output = run_on_files("verify --manifests", &[text]);
-    output.assert_exit(1, &["key k999,", "a --- may be missing"]);
-    assert!(!output.stdout.contains("key k1000,"));
+    assert_eq!(all.json()["findings"].as_array().unwrap().len(), 1200);
 }
 
 #[test]
@@ -326,7 +348,7 @@ fn each_reader_names_the_reason_for_a_refusal_and_quotes_no_secret() {
             (nested_by_alias.clone().into_bytes(), "at most 64 levels of nesting"),
             (long_aliases.clone().into_bytes(), "MiB of text"),
             (many_aliases.clone().into_bytes(), "at most 1000000 keys and values"),
-            (b"password: hunter2 \xe9".to_vec(), "expected text in UTF-8"),
+            (b"a: b\npassword: hunter2 \xe9".to_vec(), "got other bytes in line 2"),
             (b"a\0:\0 \0b\0".to_vec(), "expected text in UTF-8"),
         ] {
             let output = run_on_files(command, &[content]);
@@ -337,28 +359,6 @@ fn each_reader_names_the_reason_for_a_refusal_and_quotes_no_secret() {
     let output = run_on_files("status --kubeconfig", &["users:\n- user:\n\ttoken: hunter2\n"]);
     output.assert_exit(2, &["in line 3", "tab"]);
     assert!(!output.stderr.contains("hunter2"), "{output:#?}");
-}
-
-#[test]
-fn each_sidecar_counts_towards_the_limit_of_switch_on_keys_and_values() {
-    let sidecars = "{image: csi-attacher:v4.13.1},".repeat(1000);
-    let first = format!("- {{kind: Pod, spec: {{containers: &all [{sidecars}]}}}}\n");
-    let others = "- {kind: Pod, spec: {containers: *all}}\n".repeat(151);
-    run_on_files(SWITCH, &[format!("items:\n{first}{others}")])
-        .assert_exit(2, &["at most 5000000 keys and values", "where each sidecar adds 30"]);
-}
-
-#[test]
-fn the_limit_on_flags_covers_all_sidecars_and_no_other_container() {
-    let pod = |image: &str| {
-        let flags = "--v=1,".repeat(1000);
-        let others = format!("{{image: {image}, args: *flags}},").repeat(500);
-        let containers = format!("[{{image: {image}, args: &flags [{flags}]}}, {others}]");
-        format!("{{apiVersion: v1, kind: Pod, spec: {{containers: {containers}}}}}")
-    };
-    run_on_files(VERIFY, &[DRIVER, &pod("shop:1")]).assert_exit(0, &[]);
-    run_on_files(VERIFY, &[DRIVER, &pod("csi-attacher:v4.13.1")])
-        .assert_exit(2, &["at most 500000 flags of sidecars"]);
 }
 
 #[test]
@@ -404,20 +404,4 @@ fn switch_command_needs_at_most_twenty_times_the_size_of_its_input() {
     let list =
         list_with_driver(&String::from_iter((0..12_000).map(|index| config_map(index, labels))));
     assert_fits_into(20 * list.len() / 1024, SWITCH, &list);
-}
-
-#[cfg(target_os = "linux")]
-#[test]
-fn switch_command_needs_at_most_seven_kilobytes_for_a_sidecar_that_lacks_all_permissions() {
-    const COUNT: usize = 1500;
-    let mut text = "kind: ClusterRole\nmetadata: {name: a}\n---\nkind: ClusterRoleBinding\n\
-        roleRef: {kind: ClusterRole, name: a}\nsubjects: [{kind: ServiceAccount, name: default}]\n"
-        .to_owned();
-    for index in 0..COUNT {
-        text += &format!(
-            "---\nkind: Pod\nmetadata: {{name: p{index}, namespace: a}}\n\
-             spec: {{containers: [{{name: a, image: csi-provisioner:v6.4.1}}]}}\n"
-        );
-    }
-    assert_fits_into(7 * COUNT, SWITCH, &text);
 }

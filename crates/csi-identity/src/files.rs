@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
+use encoding_rs::DecoderResult;
+
 /// Reads a whole file of at most `max_mib` MiB. The file may be a pipe or a device.
 ///
 /// Use it for paths that a user gives, so that a wrong path cannot exhaust the memory.
@@ -38,16 +40,25 @@ pub fn read_text(path: impl AsRef<Path>, max_mib: u32) -> io::Result<String> {
 ///
 /// # Errors
 ///
-/// Returns [`ErrorKind::InvalidData`] for any other content.
+/// Returns [`ErrorKind::InvalidData`] for any other content. The message names the line.
 #[doc(hidden)]
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let (text, _, had_errors) = encoding_rs::UTF_8.decode(bytes);
+    let mut decoder = encoding_rs::UTF_8.new_decoder();
+    let capacity = decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+    let mut text = String::with_capacity(capacity.unwrap_or_default());
+    let (result, _) = decoder.decode_to_string_without_replacement(bytes, &mut text, true);
     // No text has a zero character, but the decoder accepts it, as in UTF-16 without a mark.
-    if had_errors || text.contains('\0') {
-        let message = "expected text in UTF-8, or in UTF-16 with a byte-order mark";
+    let valid_text = text.split('\0').next().unwrap_or_default();
+    if result != DecoderResult::InputEmpty || valid_text.len() < text.len() {
+        let line = valid_text.split('\n').count();
+        let message = format!(
+            "expected text in UTF-8, or in UTF-16 with a byte-order mark, got other bytes in \
+             line {line}"
+        );
         return Err(io::Error::new(ErrorKind::InvalidData, message));
     }
-    Ok(text.into_owned())
+    text.shrink_to_fit();
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -64,14 +75,15 @@ mod tests {
         ] {
             assert_eq!(decode_text(bytes).unwrap(), "aé");
         }
-        for (what, bytes) in [
-            ("Latin-1", &b"a\xe9"[..]),
-            ("UTF-16 without a mark", b"a\0b\0"),
-            ("truncated UTF-16", b"\xff\xfea\0b"),
-            ("UTF-32", b"\xff\xfe\0\0a\0\0\0"),
+        for (what, bytes, line) in [
+            ("Latin-1", &b"\xef\xbf\xbd\r\n\na\xe9\n"[..], 3),
+            ("UTF-16 without a mark", b"a\0\n\0", 1),
+            ("truncated UTF-16", b"\xff\xfe\n\0b", 2),
+            ("UTF-32", b"\xff\xfe\0\0a\0\0\0", 1),
         ] {
             let error = decode_text(bytes).expect_err(what).to_string();
-            assert_eq!(error, "expected text in UTF-8, or in UTF-16 with a byte-order mark");
+            let expected = "expected text in UTF-8, or in UTF-16 with a byte-order mark";
+            assert_eq!(error, format!("{expected}, got other bytes in line {line}"));
         }
     }
 

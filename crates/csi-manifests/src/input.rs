@@ -10,14 +10,10 @@ use std::{io, iter, ptr};
 use serde_json::Value;
 
 use crate::Location;
-use crate::files::{FileError, InputFile, ScannedFile, for_each_file, is_crd};
+use crate::files::{is_crd, parse_file};
 use crate::objects::{self, entries, kind_and_name, name, namespace};
 use crate::yaml::YamlReader;
 use crate::yaml::outline::{NodeId, Outline, OutlineNode, RepeatedKey};
-
-/// The limit on the recorded overrides, and on the other places with ignored YAML. Each takes some
-/// kilobytes in a report, but can take only a few bytes in a file.
-const MAX_IGNORED_YAML: usize = 1000;
 
 /// The Kubernetes objects of all files that were read, with the location of each object.
 #[derive(Clone, Default)]
@@ -28,8 +24,6 @@ pub struct ManifestFiles {
     /// The places in the files where YAML is ignored or overwritten, such as the first value of a
     /// repeated key.
     pub ignored_yaml: Vec<IgnoredYaml>,
-    /// How many entries of `ignored_yaml` are overrides.
-    override_count: usize,
     /// The position in the files of each Kubernetes object, in the same order as the field
     /// `objects`.
     sources: Vec<ObjectSource>,
@@ -75,34 +69,27 @@ struct ObjectSource {
 }
 
 impl ManifestFiles {
-    /// Adds the objects of YAML or JSON files, except for CustomResourceDefinitions.
+    /// Adds the objects of a YAML or JSON file, except for CustomResourceDefinitions. Findings
+    /// show the `name` of the file.
     ///
     /// # Errors
     ///
-    /// Fails if a text is neither YAML nor JSON, is above a limit, or is a Helm template or a
+    /// Fails if the text is neither YAML nor JSON, is above a limit, or is a Helm template or a
     /// kustomization. No object of that file is added.
-    pub fn read(&mut self, files: Vec<InputFile<'_>>) -> Result<(), FileError> {
+    pub fn read(&mut self, name: Option<&str>, text: &str) -> io::Result<()> {
         // A CRD with a second `kind` is parsed, because it may hide another object.
         let is_only_crd = |text: &str| {
             is_crd(text) && text.lines().filter(|line| line.starts_with("kind:")).count() == 1
         };
-        let files = for_each_file(files, |InputFile { name, text }| {
-            let mut outline = Outline::default();
-            let scanned =
-                ScannedFile::new(&mut self.reader, text, is_only_crd, Some(&mut outline))?;
-            Ok((scanned, Arc::new(SourceFile { name, outline })))
-        })?;
-        for_each_file(files, |(scanned, file)| self.add_file(scanned, &file)).map(drop)
-    }
-
-    fn add_file(&mut self, scanned: ScannedFile<'_>, file: &Arc<SourceFile>) -> io::Result<()> {
+        let mut outline = Outline::default();
         let mut roots = Vec::new();
-        scanned.parse(|text, values| {
-            let template =
-                text.lines().find_map(|line| line.strip_prefix("# Source: ")).map(Arc::from);
-            let maps = values.into_iter().filter(Value::is_object);
-            roots.extend(maps.map(|root| (root, template.clone())));
+        parse_file(&mut self.reader, text, is_only_crd, Some(&mut outline), |document, root| {
+            let template = document.text.lines().find_map(|line| line.strip_prefix("# Source: "));
+            if root.is_object() {
+                roots.push((root, template.map(Arc::from)));
+            }
         })?;
+        let file = Arc::new(SourceFile { name: name.map(str::to_owned), outline });
         for ((root, template), node) in roots.into_iter().zip(file.outline.root_maps()) {
             self.add_document(&SourceDocument { file: file.clone(), template }, root, node);
         }
@@ -172,7 +159,7 @@ impl ManifestFiles {
         if !object["kind"].is_string() {
             if !name.is_empty() {
                 let message = format!("the object {name} has no kind");
-                self.record(new_entry(name.to_owned(), message, false));
+                self.ignored_yaml.push(new_entry(name.to_owned(), message, false));
             }
             return;
         }
@@ -193,7 +180,7 @@ impl ManifestFiles {
                 "{} is only a patch here, which verify does not apply",
                 kind_and_name(&object)
             );
-            self.record(new_entry(kind_and_name(&object), message, true));
+            self.ignored_yaml.push(new_entry(kind_and_name(&object), message, true));
             return;
         }
         // A Helm hook may redefine an object, because Helm applies each hook at its own time.
@@ -204,21 +191,10 @@ impl ManifestFiles {
                 "{} replaces a different definition at {earlier_location}",
                 kind_and_name(&object)
             );
-            self.record(new_entry(kind_and_name(&object), message, true));
+            self.ignored_yaml.push(new_entry(kind_and_name(&object), message, true));
         }
         self.objects[index] = object;
         self.sources[index] = source;
-    }
-
-    /// Adds an entry to `ignored_yaml`. Overrides have their own limit, so that they cannot hide a
-    /// mistake.
-    fn record(&mut self, entry: IgnoredYaml) {
-        let mistake_count = self.ignored_yaml.len() - self.override_count;
-        let count = if entry.is_override { self.override_count } else { mistake_count };
-        if count < MAX_IGNORED_YAML {
-            self.override_count += usize::from(entry.is_override);
-            self.ignored_yaml.push(entry);
-        }
     }
 
     /// Records a problem for each repeated key and each indentation with a special Unicode space,
@@ -261,7 +237,7 @@ impl ManifestFiles {
             let separator_hint = missing_separator_hint(node, field, key);
             let hint = separator_hint.unwrap_or("");
             let line = earlier.line();
-            self.record(IgnoredYaml {
+            self.ignored_yaml.push(IgnoredYaml {
                 case: format!("{object_label}/{key}"),
                 message: format!(
                     "{object_label} repeats the key {key}, so the value in line {line} is lost{hint}"
@@ -280,7 +256,7 @@ impl ManifestFiles {
             child.key().is_some_and(|key| key.starts_with(['\u{a0}', '\u{3000}']))
         };
         if let Some(child) = node.children().find(is_wrongly_indented) {
-            self.record(IgnoredYaml {
+            self.ignored_yaml.push(IgnoredYaml {
                 case: format!("{object_label}/indentation"),
                 message: format!("{object_label} is indented with a no-break or full-width space"),
                 location: document.locate(child, false),

@@ -80,7 +80,7 @@ impl<'a> Installation<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if the containers are above a limit.
+    /// Fails if the `$(NAME)` references of the containers expand to too much text.
     pub fn new(objects: &'a [Value], running: Option<&'a dyn RunningDriver>) -> io::Result<Self> {
         let running = DriverCapabilities(running);
         let (workloads, other_workloads): (Vec<_>, _) = Workload::all(objects)?

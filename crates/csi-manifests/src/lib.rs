@@ -32,6 +32,7 @@
 pub mod sidecars;
 pub mod switch;
 
+mod files;
 mod location;
 mod variables;
 
@@ -39,8 +40,6 @@ mod variables;
 // requires the exact version of this crate, because they may change in any release.
 #[doc(hidden)]
 pub mod command_line;
-#[doc(hidden)]
-pub mod files;
 #[doc(hidden)]
 pub mod image;
 #[doc(hidden)]

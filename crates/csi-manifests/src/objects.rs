@@ -6,6 +6,15 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::yaml::YamlReader;
+use crate::yaml::outline::Outline;
+
+/// One document of a file.
+pub(crate) struct DocumentText<'t> {
+    /// The text of the document, including the `---` that precedes it.
+    pub(crate) text: &'t str,
+    /// The number of lines that precede the text in its file.
+    pub(crate) lines_before: usize,
+}
 
 /// Parses a YAML or JSON file into its objects. `file` comes from [`YamlReader::start_file`].
 ///
@@ -15,22 +24,37 @@ use crate::yaml::YamlReader;
 ///
 /// Fails if the text is neither YAML nor JSON, or is above a limit.
 pub fn parse_objects(reader: &mut YamlReader, file: &str) -> io::Result<Vec<Value>> {
-    let mut scans = Vec::new();
-    for (lines_before, text) in split_documents(file) {
-        scans.push((text, reader.scan(text, lines_before, None)?));
-    }
-    let mut documents = Vec::new();
-    for (text, scan) in scans {
-        documents.extend(scan.parse(text)?);
-    }
+    let documents = split_documents(file).map(|document| document.parse(reader, None));
+    let mut documents = documents.collect::<io::Result<Vec<_>>>()?;
     let objects = documents.iter_mut().flat_map(objects_in_document).map(Value::take);
     Ok(objects.filter(|object| !object.is_null()).collect())
 }
 
+impl DocumentText<'_> {
+    /// Returns the document as Kubernetes reads it, and adds the document to `outline`.
+    pub(crate) fn parse(
+        &self,
+        reader: &mut YamlReader,
+        outline: Option<&mut Outline>,
+    ) -> io::Result<Value> {
+        let (first_line, other_lines) = self.text.split_once('\n').unwrap_or((self.text, ""));
+        match first_line.strip_prefix("---") {
+            Some(rest) if !rest.is_empty() && !rest.starts_with([' ', '\t', '\r']) => {
+                let line = self.lines_before + 1;
+                // Kubernetes also accepts `---# comment`, which is no marker in YAML.
+                if rest.trim().is_empty() || rest.trim().starts_with('#') {
+                    return reader.parse(other_lines, line, outline);
+                }
+                let reason = "expected only a comment after ---; start a new line";
+                Err(invalid_data(format!("invalid YAML in line {line}: {reason}")))
+            }
+            _ => reader.parse(self.text, self.lines_before, outline),
+        }
+    }
+}
+
 /// Splits a file into its documents: before each `---`, or between consecutive JSON objects.
-///
-/// Each entry of the result has the number of lines before a document, and the document's text.
-pub(crate) fn split_documents(file: &str) -> impl Iterator<Item = (usize, &str)> {
+pub(crate) fn split_documents(file: &str) -> impl Iterator<Item = DocumentText<'_>> {
     let first_length = if is_json_stream(file) { first_json_length } else { first_yaml_length };
     let mut rest = file;
     let mut line_count = 0;
@@ -39,7 +63,7 @@ pub(crate) fn split_documents(file: &str) -> impl Iterator<Item = (usize, &str)>
         (document, rest) = rest.split_at(first_length(rest)?);
         let lines_before = line_count;
         line_count += document.matches('\n').count();
-        Some((lines_before, document))
+        Some(DocumentText { text: document, lines_before })
     })
 }
 
@@ -71,19 +95,13 @@ fn first_yaml_length(text: &str) -> Option<usize> {
     let mut length = previous.len();
     for line in lines {
         // A directive such as %YAML belongs to the document that starts after the directive.
-        if is_document_marker(line) && !previous.starts_with('%') {
+        if line.starts_with("---") && !previous.starts_with('%') {
             break;
         }
         length += line.len();
         previous = line;
     }
     Some(length)
-}
-
-/// Whether a line starts with the YAML document marker `---`.
-pub fn is_document_marker(line: &str) -> bool {
-    let Some(rest) = line.strip_prefix("---") else { return false };
-    rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n'])
 }
 
 /// Returns the objects in a document: the items of a List, or else the document itself.

@@ -44,7 +44,6 @@ use crate::installation::Installation;
 use crate::objects::{invalid_data, is_exported};
 use crate::sidecars::{Job, Validate, Version};
 use crate::workload::Workload;
-use crate::yaml::value::PackedValue;
 
 /// The message that `csi-identity switch` prints if the manifests have no CSI sidecars.
 const NO_SIDECARS_NOTE: &str = "nothing changed: the manifests have no pod with CSI sidecars. If an operator \
@@ -103,14 +102,13 @@ pub enum Format {
 ///
 /// Fails if the documents have no Kubernetes objects, if an option does not fit the manifests, or
 /// if neither the manifests nor the options give a required value, such as a sidecar's version.
-/// The function also fails if the manifests have too many sidecars or sidecar flags, or if their
-/// `$(NAME)` references expand to more than 32 MiB.
+/// The function also fails if `$(NAME)` references expand to more than 32 MiB, or if Kubernetes
+/// might read other values from a rewritten document.
 pub fn switch(
     documents: &mut Documents,
     options: &Options,
     validate: Validate<'_>,
 ) -> io::Result<Vec<String>> {
-    documents.parse_written_text()?;
     let (changes, summary) = find_changes(documents, options, validate)?;
     match options.format {
         Format::Manifests => documents.update(changes)?,
@@ -160,8 +158,6 @@ fn find_changes(
         return Err(invalid_data("expected Kubernetes objects, got none"));
     }
     let installation = Installation::new(objects, None)?;
-    documents
-        .check_sidecar_count(installation.workloads.iter().flat_map(Workload::sidecars).count())?;
     let namespaces = ReleaseNamespaces::new(objects);
     let general_notes = check_options(&installation, &namespaces, options).map_err(invalid_data)?;
     let mut summary = Summary::new(general_notes);
@@ -176,7 +172,7 @@ fn find_changes(
         let switcher = PodSwitcher { installation: &installation, workload, options, validate };
         let config_map =
             switcher.switch(&mut new_object, &mut notes).map_err(error_about_workload(workload))?;
-        changes.added_objects.extend(config_map.iter().map(PackedValue::new));
+        changes.added_objects.extend(config_map);
         if reason_to_skip_workload(&installation, workload, options).is_none() {
             let driver = installation.driver_of(workload);
             metrics_ports
@@ -192,11 +188,11 @@ fn find_changes(
                 &mut notes,
             )
             .map_err(error_about_workload(workload))?;
-            roles_and_bindings.extend(missing.iter().map(PackedValue::new));
+            roles_and_bindings.extend(missing);
         }
         if new_object != *workload.object {
             let index = index_by_address[&ptr::from_ref(workload.object)];
-            changes.new_versions.insert(index, PackedValue::new(&new_object));
+            changes.new_versions.insert(index, new_object);
         }
         summary.add(&workload_title(workload), notes);
     }

@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use crate::command_line::HIDDEN;
 use crate::objects::{entries, text};
-use crate::yaml::limits::MAX_INSERTED_BYTES;
 
+/// The limit on the text that `$(NAME)` references insert into all containers together.
+pub(crate) const MAX_INSERTED_BYTES: usize = 32 << 20;
 /// The limit on one expanded value, because the values grow exponentially if each variable refers
 /// several times to the previous variable. Linux accepts no longer argument or variable.
 const MAX_EXPANDED_BYTES: usize = 128 << 10;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashSet;
+use std::io;
 
 use serde_json::Value;
 
@@ -11,8 +12,7 @@ use crate::index::ObjectIndex;
 use crate::objects::{entries, kind_and_name, name, namespace, text};
 use crate::recognition::{Implementation, Job, REPLACED_IMAGE_VARIABLE, Sidecar};
 use crate::sidecars::go::Syntax;
-use crate::variables::Variables;
-use crate::yaml::limits::{ContainerUsage, Limit};
+use crate::variables::{MAX_INSERTED_BYTES, Variables};
 
 /// The kinds of Kubernetes objects that this crate searches for containers.
 const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "DaemonSet", "StatefulSet", "ReplicaSet", "Pod"];
@@ -60,8 +60,8 @@ impl<'a> Workload<'a> {
     /// Returns the workloads among the objects.
     ///
     /// A Pod or ReplicaSet is omitted if its owner is among the objects too, as in the output of
-    /// `kubectl get all`. Fails as soon as the containers are above a limit.
-    pub(crate) fn all(objects: &'a [Value]) -> Result<Vec<Self>, Limit> {
+    /// `kubectl get all`. Fails as soon as `$(NAME)` references have inserted too much text.
+    pub(crate) fn all(objects: &'a [Value]) -> io::Result<Vec<Self>> {
         let workloads: Vec<_> = objects
             .iter()
             .filter(|object| WORKLOAD_KINDS.contains(&text(&object["kind"])))
@@ -79,13 +79,19 @@ impl<'a> Workload<'a> {
                         && kinds_and_names.contains(&("Deployment", deployment)))
             })
         };
-        let mut usage = ContainerUsage::default();
+        let mut inserted_bytes = 0;
         let mut parsed = Vec::new();
         for object in workloads.into_iter().filter(|object| !has_listed_owner(object)) {
             let mut containers = Vec::new();
             for container in running_containers(object) {
-                let flags = container.sidecar.as_ref().map(|sidecar| sidecar.flags.values.len());
-                usage.add(flags.unwrap_or(0), container.inserted_bytes)?;
+                inserted_bytes += container.inserted_bytes;
+                if inserted_bytes > MAX_INSERTED_BYTES {
+                    let message = format!(
+                        "expected at most {} MiB of text from $(NAME) references in the whole input",
+                        MAX_INSERTED_BYTES >> 20
+                    );
+                    return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+                }
                 containers.push(container);
             }
             parsed.push(Self::with_containers(object, containers));

@@ -35,7 +35,10 @@ impl ManifestFlags {
             return Ok(None);
         }
         let mut manifests = Manifests::default();
-        read_manifest_files(&self.manifests, |files| manifests.read_all(files))?;
+        read_manifest_files(&self.manifests, |file, text| match file {
+            Some(file) => manifests.read_named(&file.display().to_string(), text),
+            None => manifests.read(text),
+        })?;
         Ok(Some(manifests))
     }
 }

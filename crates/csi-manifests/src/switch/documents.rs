@@ -1,16 +1,17 @@
 //! Keeps the text of each YAML document, so that only changed documents are rewritten.
 
 use std::collections::{BTreeMap, HashMap};
-use std::{fmt, io, mem};
+use std::{fmt, io};
 
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::files::{FileError, InputFile, ScannedFile, for_each_file, is_crd};
-use crate::objects::{
-    entries, invalid_data, is_document_marker, kind_and_name, namespace, objects_in_document,
-};
+use crate::files::{is_crd, parse_file};
+use crate::objects::{entries, invalid_data, kind_and_name, namespace, objects_in_document};
 use crate::yaml::YamlReader;
-use crate::yaml::value::PackedValue;
+
+/// The characters that end a line for Kubernetes, but not in JSON, and not for our parser.
+const UNICODE_LINE_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
 
 /// The YAML or JSON documents of one or more manifest files, in which the function `switch`
 /// replaces the sidecars.
@@ -19,37 +20,31 @@ use crate::yaml::value::PackedValue;
 #[derive(Default)]
 #[non_exhaustive]
 pub struct Documents {
-    /// The kustomize Component that precedes the documents. Its parts stay separate, because a
-    /// large text takes three times its memory while it grows.
-    component: Vec<String>,
     documents: Vec<Document>,
     /// The objects of all documents, with each List replaced by its items.
     objects: Vec<Value>,
     reader: YamlReader,
-    /// Whether `switch` has written its result. Writing frees the objects, and leaves only text.
-    is_written: bool,
 }
 
-/// What `switch` changes in [`Documents`]. The objects are packed, because a second copy of a large
-/// input takes too much memory.
+/// What `switch` changes in [`Documents`].
 #[derive(Default)]
 pub(super) struct Changes {
     /// The new version of each workload that changes, by the index of the object.
-    pub(super) new_versions: BTreeMap<usize, PackedValue>,
+    pub(super) new_versions: BTreeMap<usize, Value>,
     /// The objects that the workloads need, such as RBAC roles.
-    pub(super) added_objects: Vec<PackedValue>,
+    pub(super) added_objects: Vec<Value>,
 }
 
 /// One YAML or JSON document.
 struct Document {
     /// The text of the document, including the `---` that precedes it.
     text: String,
-    /// The parsed content of the text, with null in the place of each object. The objects are in
-    /// `Documents::objects`.
-    ///
-    /// The list usually has one value. It is empty for a CRD, which is not parsed, and for a text
-    /// with only comments. It has several values if YAML's end marker `...` separates them.
-    values: Vec<Value>,
+    /// The number of lines that precede the text in its file.
+    lines_before: usize,
+    /// The parsed text, with null in the place of each object. The objects are in
+    /// `Documents::objects`. A CRD, which is not parsed, and an empty document count as the object
+    /// null.
+    root: Value,
 }
 
 impl Documents {
@@ -60,43 +55,16 @@ impl Documents {
     /// Fails if the text is neither YAML nor JSON, or is a Helm template or a kustomization. Also
     /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, file: &str) -> io::Result<()> {
-        let file = InputFile { name: None, text: file.into() };
-        self.read_all(vec![file]).map_err(|failure| failure.error)
-    }
-
-    /// Adds several files like [`read`](Self::read), but checks the limits for all of them first.
-    #[doc(hidden)]
-    pub fn read_all(&mut self, files: Vec<InputFile<'_>>) -> Result<(), FileError> {
-        self.reader.limit_workloads();
-        let files = for_each_file(files, |file| {
-            ScannedFile::new(&mut self.reader, file.text, is_crd, None)
-        })?;
-        for_each_file(files, |file| file.parse(|text, values| self.add(text, values))).map(drop)
-    }
-
-    fn add(&mut self, text: &str, mut values: Vec<Value>) {
-        self.objects.extend(places(&mut values).map(Value::take));
-        self.documents.push(Document { text: text.to_owned(), values });
-    }
-
-    /// Parses the result of an earlier `switch`, if there is one, so that it has objects again.
-    pub(super) fn parse_written_text(&mut self) -> io::Result<()> {
-        if self.is_written {
-            let mut parsed = Self::default();
-            parsed.read(&self.to_string())?;
-            *self = parsed;
-        }
-        Ok(())
+        parse_file(&mut self.reader, file, is_crd, None, |document, mut root| {
+            self.objects.extend(objects_in_document(&mut root).iter_mut().map(Value::take));
+            let text = document.text.to_owned();
+            self.documents.push(Document { text, lines_before: document.lines_before, root });
+        })
     }
 
     /// Returns the objects in the documents, with each List replaced by its items.
     pub(super) fn objects(&self) -> &[Value] {
         &self.objects
-    }
-
-    /// Fails if the documents and the changes for this many sidecars take too much memory.
-    pub(super) fn check_sidecar_count(&self, count: usize) -> io::Result<()> {
-        Ok(self.reader.check_sidecar_count(count)?)
     }
 
     /// Rewrites the documents whose objects change, and appends the added objects as new documents.
@@ -106,45 +74,36 @@ impl Documents {
     pub(super) fn update(&mut self, changes: Changes) -> io::Result<()> {
         let Changes { mut new_versions, added_objects } = changes;
         let new_objects = merge_added_objects(&self.objects, &mut new_versions, added_objects);
-        let mut objects = self.start_writing().into_iter().enumerate();
+        let is_yaml_stream = self.documents.len() + new_objects.len() > 1;
+        let mut start = 0;
         for document in &mut self.documents {
-            let mut values = mem::take(&mut document.values);
-            let mut is_changed = false;
-            for (place, (index, object)) in places(&mut values).zip(&mut objects) {
-                let new_version = new_versions.remove(&index);
-                is_changed |= new_version.is_some();
-                *place = new_version.map_or(object, |version| version.unpack());
+            let range = start..start + objects_in_document(&mut document.root).len();
+            start = range.end;
+            let mut is_changed = is_yaml_stream && document.is_json_only();
+            for (index, new_version) in new_versions.extract_if(range.clone(), |_, _| true) {
+                self.objects[index] = new_version;
+                is_changed = true;
             }
             if is_changed {
-                document.rewrite_text(&values)?;
+                document.rewrite_text(&mut self.objects[range])?;
             }
         }
         self.append(new_objects)
     }
 
     /// Discards all documents, and stores a kustomize Component followed by one document per object.
-    pub(super) fn replace_all(
-        &mut self,
-        component: Vec<String>,
-        objects: Vec<PackedValue>,
-    ) -> io::Result<()> {
-        self.start_writing();
-        self.documents.clear();
-        self.component = component;
+    pub(super) fn replace_all(&mut self, component: String, objects: Vec<Value>) -> io::Result<()> {
+        self.documents = vec![Document { text: component, lines_before: 0, root: Value::Null }];
+        self.objects = vec![Value::Null];
         self.append(objects)
     }
 
-    /// Takes the objects out of the documents, so that the new text can reuse their memory.
-    fn start_writing(&mut self) -> Vec<Value> {
-        self.is_written = true;
-        mem::take(&mut self.objects)
-    }
-
     /// Appends a new YAML document for each object.
-    fn append(&mut self, objects: Vec<PackedValue>) -> io::Result<()> {
+    fn append(&mut self, objects: Vec<Value>) -> io::Result<()> {
         for object in objects {
-            let text = ["---\n", &to_yaml(&object.unpack())?].concat();
-            self.documents.push(Document { text, values: Vec::new() });
+            let text = ["---\n", &to_yaml(&object)?].concat();
+            self.documents.push(Document { text, lines_before: 0, root: Value::Null });
+            self.objects.push(object);
         }
         Ok(())
     }
@@ -152,14 +111,12 @@ impl Documents {
 
 impl fmt::Display for Documents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.component.iter().try_for_each(|part| f.write_str(part))?;
         for (index, Document { text, .. }) in self.documents.iter().enumerate() {
             let is_last = index + 1 == self.documents.len();
             // A first document in JSON needs a marker if more documents follow, because kubectl
             // reads the whole file as JSON if the file starts with a brace.
-            let is_first = index == 0 && self.component.is_empty();
-            let needs_marker = !is_first || (!is_last && text.trim_start().starts_with('{'));
-            let marker = if needs_marker && !is_document_marker(text) { "---\n" } else { "" };
+            let needs_marker = index > 0 || (!is_last && text.trim_start().starts_with('{'));
+            let marker = if needs_marker && !text.starts_with("---") { "---\n" } else { "" };
             let newline = if is_last || text.ends_with('\n') { "" } else { "\n" };
             write!(f, "{marker}{text}{newline}")?;
         }
@@ -168,25 +125,49 @@ impl fmt::Display for Documents {
 }
 
 impl Document {
-    /// Replaces the text of the document with these values.
+    fn is_json(&self) -> bool {
+        serde_json::from_str::<IgnoredAny>(&self.text).is_ok()
+    }
+
+    /// Whether the text is JSON that Kubernetes may read differently as a part of a YAML file.
+    fn is_json_only(&self) -> bool {
+        let is_special = |character| {
+            UNICODE_LINE_BREAKS.contains(&character)
+                || matches!(character, '\u{7f}'..='\u{9f}' | '\u{fffe}' | '\u{ffff}')
+        };
+        let has_surrogate = || self.text.contains("\\ud") || self.text.contains("\\uD");
+        self.is_json() && (self.text.contains(is_special) || has_surrogate())
+    }
+
+    /// Replaces the text of the document, so that it has these objects.
     ///
     /// The comments above the first object stay, such as Helm's `# Source:`. Other comments are
     /// lost.
-    fn rewrite_text(&mut self, values: &[Value]) -> io::Result<()> {
-        let is_header = |line: &&str| line.starts_with('#') || ["", "---"].contains(&line.trim());
-        self.text = self.text.split_inclusive('\n').take_while(is_header).collect();
-        for (index, value) in values.iter().enumerate() {
-            self.text += if index > 0 { "---\n" } else { "" };
-            write_yaml(&mut self.text, value)?;
+    fn rewrite_text(&mut self, objects: &mut [Value]) -> io::Result<()> {
+        if let Some(offset) = self.text.find(UNICODE_LINE_BREAKS)
+            && !self.is_json()
+        {
+            let line = self.lines_before + self.text[..offset].split('\n').count();
+            return Err(invalid_data(format!(
+                "cannot rewrite {}: line {line} has an invisible line break (U+0085, U+2028 or \
+                 U+2029); remove it, or write it as an escape in double quotes",
+                kind_and_name(if self.root.is_null() { &objects[0] } else { &self.root }),
+            )));
         }
-        self.text.shrink_to_fit();
-        Ok(())
+        let is_header = |line: &&str| {
+            line.starts_with('#') || line.starts_with("---#") || ["", "---"].contains(&line.trim())
+        };
+        self.text = self.text.split_inclusive(['\n', '\r']).take_while(is_header).collect();
+        let is_list = !self.root.is_null();
+        if !is_list {
+            return write_yaml(&mut self.text, &objects[0]);
+        }
+        // The items are only lent to the List, because a copy would double their memory.
+        objects_in_document(&mut self.root).swap_with_slice(objects);
+        let result = write_yaml(&mut self.text, &self.root);
+        objects_in_document(&mut self.root).swap_with_slice(objects);
+        result
     }
-}
-
-/// Returns the place of each object in a document: the items of a List, or else the value itself.
-fn places(values: &mut [Value]) -> impl Iterator<Item = &mut Value> {
-    values.iter_mut().flat_map(objects_in_document)
 }
 
 /// Serializes a value as YAML, without folding long strings.
@@ -212,36 +193,34 @@ fn write_yaml(text: &mut String, value: &Value) -> io::Result<()> {
 /// the `objects`, the result goes into `new_versions`.
 fn merge_added_objects(
     objects: &[Value],
-    new_versions: &mut BTreeMap<usize, PackedValue>,
-    added_objects: Vec<PackedValue>,
-) -> Vec<PackedValue> {
+    new_versions: &mut BTreeMap<usize, Value>,
+    added_objects: Vec<Value>,
+) -> Vec<Value> {
     let identity = |object: &Value| (kind_and_name(object), namespace(object).map(str::to_owned));
     // Only the added objects are indexed, because an index of all objects takes much memory. An
     // object that does not exist yet gets an index after the last of the `objects`.
     let mut index_by_identity = HashMap::new();
-    for (new_index, packed) in (objects.len()..).zip(&added_objects) {
-        index_by_identity.entry(identity(&packed.unpack())).or_insert(new_index);
+    for (new_index, added) in (objects.len()..).zip(&added_objects) {
+        index_by_identity.entry(identity(added)).or_insert(new_index);
     }
     for (index, object) in objects.iter().enumerate() {
         index_by_identity.entry(identity(object)).and_modify(|entry| *entry = index);
     }
-    for (new_index, packed) in (objects.len()..).zip(added_objects) {
-        let added = packed.unpack();
+    for (new_index, added) in (objects.len()..).zip(added_objects) {
         let index = index_by_identity[&identity(&added)];
         if index == new_index {
-            new_versions.insert(index, packed);
+            new_versions.insert(index, added);
             continue;
         }
-        let existing =
-            new_versions.get(&index).map_or_else(|| objects[index].clone(), PackedValue::unpack);
+        let existing = new_versions.get(&index).unwrap_or_else(|| &objects[index]);
         let mut merged = existing.clone();
         if merged["kind"] == "ConfigMap" {
             merged["data"] = added["data"].clone();
         } else {
             add_missing_rules(&mut merged, &added);
         }
-        if merged != existing {
-            new_versions.insert(index, PackedValue::new(&merged));
+        if merged != *existing {
+            new_versions.insert(index, merged);
         }
     }
     new_versions.split_off(&objects.len()).into_values().collect()

@@ -40,12 +40,12 @@ resources: [added.yaml]
 ";
 
 /// Returns the YAML of a kustomize Component whose patches turn the changed workloads among the
-/// `objects` into their new versions. The YAML is split into parts.
+/// `objects` into their new versions.
 pub(super) fn build_component(
     objects: &[Value],
     changes: &Changes,
     options: &Options,
-) -> io::Result<Vec<String>> {
+) -> io::Result<String> {
     // The comment is inside each patch, because users of Flux copy only the list of patches.
     let comment = format!(
         "# If this patch fails, pipe the unpatched manifests into this command again:\n# {}",
@@ -59,13 +59,12 @@ pub(super) fn build_component(
     let rbac_objects = index_lasting_objects(objects);
     let resources = if changes.added_objects.is_empty() { "" } else { RESOURCES_SECTION };
     let empty_list = if changes.new_versions.is_empty() { " []" } else { "" };
-    let mut component = vec![format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n")];
+    let mut component = format!("{COMPONENT_HEADER}{resources}patches:{empty_list}\n");
     let mut role_entries = BTreeSet::new();
-    for (index, new_version) in &changes.new_versions {
+    for (index, new) in &changes.new_versions {
         let old = &objects[*index];
-        let new = &new_version.unpack();
         let patch = patch_field(&to_yaml(&strategic_merge_patch(old, new))?);
-        component.push([&test_entry(old, workload_tests(old, new)), "  - ", &patch].concat());
+        component.extend([&test_entry(old, workload_tests(old, new)), "  - ", &patch]);
 
         let workload = Workload::new(old);
         let account_namespace = workload.namespace.or(options.namespace.as_deref());

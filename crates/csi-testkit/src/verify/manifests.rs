@@ -27,7 +27,6 @@ mod running_driver;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use csi_manifests::files::{FileError, InputFile};
 use csi_manifests::input::ManifestFiles;
 use csi_manifests::installation::{ArgumentValidator, Installation};
 use csi_manifests::objects::{invalid_data, kind_and_name};
@@ -77,8 +76,7 @@ impl Manifests {
     /// Fails if the text is neither YAML nor JSON, or is a Helm template that is not rendered. Also
     /// fails if the files together are above a limit, such as 64 MiB.
     pub fn read(&mut self, text: &str) -> io::Result<()> {
-        self.read_all(vec![InputFile { name: None, text: text.into() }])
-            .map_err(|failure| failure.error)
+        self.read_file(None, text)
     }
 
     /// Adds the objects of one file like [`read`](Self::read), and records the file's name so that
@@ -88,15 +86,12 @@ impl Manifests {
     ///
     /// Fails in the same cases as [`read`](Self::read).
     pub fn read_named(&mut self, name: &str, text: &str) -> io::Result<()> {
-        let file = InputFile { name: Some(name.to_owned()), text: text.into() };
-        self.read_all(vec![file]).map_err(|failure| failure.error)
+        self.read_file(Some(name), text)
     }
 
-    /// Adds several files like [`read`](Self::read), but checks the limits for all of them first.
-    #[doc(hidden)]
-    pub fn read_all(&mut self, files: Vec<InputFile<'_>>) -> Result<(), FileError> {
+    fn read_file(&mut self, name: Option<&str>, text: &str) -> io::Result<()> {
         let started = Instant::now();
-        self.input.read(files)?;
+        self.input.read(name, text)?;
         self.took += started.elapsed();
         Ok(())
     }
@@ -159,9 +154,10 @@ pub fn check_with_notes(
         if options.skip.iter().any(|entry| entry.eq_ignore_ascii_case(rule.id)) {
             continue;
         }
-        let mut findings = RuleFindings::new(accepted_cases(&options.skip, rule));
+        let mut findings = RuleFindings::default();
         (check.test)(&installation, &mut findings);
-        rows.push(findings.into_row(rule, &locate, &mut notes));
+        let accepted = accepted_cases(&options.skip, rule);
+        rows.push(findings.into_row(rule, &accepted, &locate, &mut notes));
     }
     let took = manifests.took + started.elapsed();
     Ok((Report { plugin: installation.title(), rows, strict: false, took }, notes))
@@ -169,11 +165,11 @@ pub fn check_with_notes(
 
 /// Returns the names of the findings of `rule` that the user has suppressed. Each is the part after
 /// the colon in an entry of [`Options::skip`], such as `CSI-ID-301:Deployment/controller/leases`.
-fn accepted_cases(skip: &[String], rule: &Rule) -> Vec<String> {
+fn accepted_cases<'a>(skip: &'a [String], rule: &Rule) -> Vec<&'a str> {
     skip.iter()
         .filter_map(|entry| entry.split_once(':'))
         .filter(|(id, _)| id.eq_ignore_ascii_case(rule.id))
-        .map(|(_, case)| case.to_owned())
+        .map(|(_, case)| case)
         .collect()
 }
 

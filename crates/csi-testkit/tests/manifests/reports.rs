@@ -130,7 +130,7 @@ proptest! {
 
     #[test]
     fn verify_manifests_reports_the_correct_line_number_despite_comments_crlf_or_json_input(
-        start in "\u{feff}?(# 类\n|\n|---\n|---\nkind: CustomResourceDefinition\n---\n|---\na: b\n\\.\\.\\.\n){0,5}",
+        start in "\u{feff}?(# 类\n|\n|---\n|---\nkind: CustomResourceDefinition\n---\n|---\na: b\n\\.\\.\\.\n---\n){0,5}",
         end in "\r?\n",
         is_list: bool,
     ) {

@@ -15,10 +15,6 @@ use crate::verify::report::NOT_APPLICABLE;
 use crate::verify::{Finding, Location, Notes, Problem, Row, Rule};
 use csi_manifests::objects::kind_and_name;
 
-/// The limit on the findings of a rule, and on its gaps. Each takes some kilobytes in a report, but
-/// can take only a few bytes in a file.
-const MAX_REPORTED: usize = 1000;
-
 /// The details of one finding in the manifests: the name by which `--skip` can suppress the
 /// finding, its location in the YAML, and its fix. `Display` shows the name.
 #[derive(Clone, Debug, Default)]
@@ -45,14 +41,6 @@ pub(super) struct FindingCase {
 pub(super) struct RuleFindings {
     /// The findings of the rule, each with its `--skip` name and location, and its message.
     failed: Vec<(FindingCase, String)>,
-    /// The name, message and object of each entry in `failed`, so that a repetition is left out.
-    reported: HashSet<(String, String, Option<*const Value>)>,
-    /// The number of findings that did not fit into `failed`.
-    omitted_count: usize,
-    /// The names of the findings that the user has suppressed with `--skip`.
-    accepted: Vec<String>,
-    /// The entries of `accepted` that no finding has had so far.
-    unused: Vec<String>,
     /// The reasons why the rule could not test some objects.
     gaps: BTreeSet<String>,
     /// Whether at least one object has passed the rule.
@@ -135,11 +123,6 @@ impl fmt::Display for FindingCase {
 }
 
 impl RuleFindings {
-    /// `accepted` has the names of the findings that the user has suppressed with `--skip`.
-    pub(super) fn new(accepted: Vec<String>) -> Self {
-        Self { unused: accepted.clone(), accepted, ..Self::default() }
-    }
-
     /// Records that an object has passed the rule.
     pub(super) fn pass(&mut self) {
         self.has_passed = true;
@@ -147,23 +130,7 @@ impl RuleFindings {
 
     /// Records a finding.
     pub(super) fn fail(&mut self, case: FindingCase, message: impl Into<String>) {
-        let name = case.to_string();
-        if self.accepted.contains(&name) {
-            self.unused.retain(|entry| *entry != name);
-            self.gaps.insert(format!("the finding {name} is accepted"));
-            return;
-        }
-        let message = message.into();
-        let identity = (name, message.clone(), case.value_addresses.first().copied());
-        if self.reported.contains(&identity) {
-            return;
-        }
-        if self.failed.len() < MAX_REPORTED {
-            self.reported.insert(identity);
-            self.failed.push((case, message));
-        } else {
-            self.omitted_count += 1;
-        }
+        self.failed.push((case, message.into()));
     }
 
     /// Records a finding if `is_wrong` is true, and a pass otherwise.
@@ -173,46 +140,50 @@ impl RuleFindings {
 
     /// Records why the rule could not test an object.
     pub(super) fn not_tested(&mut self, reason: impl Into<String>) {
-        if self.gaps.len() < MAX_REPORTED {
-            self.gaps.insert(reason.into());
-        } else if !self.gaps.contains(&reason.into()) {
-            self.gaps.insert(format!("reasons after the first {MAX_REPORTED} are not shown"));
-        }
+        self.gaps.insert(reason.into());
     }
 
     /// Returns the rule's result for the report. Adds the rule's findings to `notes`, and also the
     /// reasons why some objects could not be tested.
     ///
-    /// The result warns about an accepted name that matches no finding, because the name is
-    /// misspelled or no longer needed. The rule passes only if it could test every object that it
-    /// applies to.
+    /// `accepted` has the names of the findings that the user has suppressed with `--skip`. The
+    /// result warns about a name that matches no finding, because the name is misspelled or no
+    /// longer needed. The rule passes only if it could test every object that it applies to.
     pub(super) fn into_row(
         mut self,
         rule: &'static Rule,
+        accepted: &[&str],
         locate: impl Fn(&[*const Value], bool) -> Option<Location>,
         notes: &mut Notes,
     ) -> Row {
+        let mut unused = accepted.to_vec();
+        let mut reported = HashSet::new();
         let mut findings = Vec::new();
         for (case, message) in self.failed {
-            findings.push(Finding {
-                case: format!("{}:{case}", rule.id),
-                location: case
-                    .location
-                    .or_else(|| locate(&case.value_addresses, !case.hides_value)),
-                fix: case.advice.unwrap_or_else(|| rule.fix.to_owned()),
-                paste: case.paste,
-                ..Finding::new(rule, message)
-            });
+            let name = case.to_string();
+            unused.retain(|entry| *entry != name);
+            if accepted.contains(&name.as_str()) {
+                self.gaps.insert(format!("the finding {name} is accepted"));
+            } else if reported.insert((
+                name.clone(),
+                message.clone(),
+                case.value_addresses.first().copied(),
+            )) {
+                findings.push(Finding {
+                    case: format!("{}:{name}", rule.id),
+                    location: case
+                        .location
+                        .or_else(|| locate(&case.value_addresses, !case.hides_value)),
+                    fix: case.advice.unwrap_or_else(|| rule.fix.to_owned()),
+                    paste: case.paste,
+                    ..Finding::new(rule, message)
+                });
+            }
         }
-        if self.omitted_count > 0 {
-            let count = self.omitted_count;
-            self.gaps
-                .insert(format!("only {MAX_REPORTED} findings are shown, and {count} are not"));
-        }
-        let remark = if self.unused.is_empty() {
+        let remark = if unused.is_empty() {
             None
         } else {
-            Some(format!("no finding has the accepted case {}", self.unused.join(" or ")))
+            Some(format!("no finding has the accepted case {}", unused.join(" or ")))
         };
         let gaps: Vec<_> = self.gaps.into_iter().chain(remark.clone()).collect();
         let result = if let Some(mut row) = Row::from_findings(&findings, "; ") {
