@@ -30,7 +30,7 @@ class Generator:
         self.random.shuffle(sidecars)
         if self.chance(0.1):
             return "\n".join(map(self.json_document, sidecars))
-        text = self.random.choice(["", "", "---\n", "# comment\n", "--- # comment\n"])
+        text = self.random.choice(["", "", "---\n", "# comment\n", "--- # comment\n", "---\n# empty\n...\n---\n"])
         for index, sidecar in enumerate(sidecars):
             if index > 0:
                 text += ("..." if self.chance(0.03) else self.random.choice(MARKERS)) + "\n"
@@ -47,7 +47,8 @@ class Generator:
         numbers = [self.random.uniform(-1, 1) * 10 ** self.random.randint(-30, 30), self.random.getrandbits(70) >> 6]
         extra = {self.text(): self.text(), self.number(): self.word(), "numbers": numbers}
         indent = self.random.choice([None, 2, "\t"])
-        return json.dumps(self.header(has_sidecar) | {"extra": extra}, indent=indent, ensure_ascii=self.chance(0.5))
+        text = json.dumps(self.header(has_sidecar) | {"extra": extra}, indent=indent, ensure_ascii=self.chance(0.5))
+        return text.replace("/", self.random.choice(["/", "\\/"])) + self.random.choice(["", "", "\t", "\n\t"])
 
     def document(self, has_sidecar: bool) -> str:
         self.anchors, self.map_anchors = [], []

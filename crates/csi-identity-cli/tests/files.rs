@@ -211,6 +211,12 @@ fn switch_command_writes_keys_as_kubernetes_reads_them() {
 }
 
 #[test]
+fn switch_command_converts_json_that_is_not_also_yaml() {
+    let json = r#"{"kind": "ConfigMap", "data": {"url": "a\/b"}}"#;
+    run_on_files(SWITCH, &[&pod_with(r#"x: {"a":}"#), json]).assert_exit(0, &["url: a/b"]);
+}
+
+#[test]
 fn a_merge_key_overrides_the_keys_above_it_but_not_those_below_it() {
     assert_rewrites(
         "base: &base {tier: base, zone: base}\nx:\n  tier: own\n  <<: *base\n  zone: own",

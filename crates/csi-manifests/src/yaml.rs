@@ -111,12 +111,15 @@ impl YamlReader {
         lines_before: usize,
         mut outline: Option<&mut Outline>,
     ) -> io::Result<Value> {
-        // Kubernetes removes one CR before it parses a line, so CR CR LF is one line break.
-        let text: &str = &if text.contains("\r\r\n") {
-            text.replace("\r\n", "\n").into()
-        } else {
-            Cow::from(text)
-        };
+        // Kubernetes ends each line with LF instead of CRLF or nothing, and only then parses it.
+        let mut text = Cow::from(text);
+        if text.contains("\r\r\n") {
+            text = text.replace("\r\n", "\n").into();
+        }
+        if text.ends_with([' ', '\t']) {
+            text += "\n";
+        }
+        let text = &*text;
         let mut builder = ValueBuilder::default();
         let result = self.read_events(text, |event, span| {
             if let Some(outline) = &mut outline {

@@ -16,7 +16,8 @@ const UNICODE_LINE_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
 /// The YAML or JSON documents of one or more manifest files, in which the function `switch`
 /// replaces the sidecars.
 ///
-/// `Display` writes all documents as one YAML file. An unchanged document keeps its exact text.
+/// `Display` writes all documents as one YAML file. An unchanged document keeps its exact text,
+/// unless it is JSON that means something else in a YAML file.
 #[derive(Default)]
 #[non_exhaustive]
 pub struct Documents {
@@ -111,12 +112,16 @@ impl Documents {
 
 impl fmt::Display for Documents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, Document { text, .. }) in self.documents.iter().enumerate() {
+        for (index, Document { text, lines_before, .. }) in self.documents.iter().enumerate() {
             let is_last = index + 1 == self.documents.len();
             // A first document in JSON needs a marker if more documents follow, because kubectl
             // reads the whole file as JSON if the file starts with a brace.
             let needs_marker = index > 0 || (!is_last && text.trim_start().starts_with('{'));
-            let marker = if needs_marker && !text.starts_with("---") { "---\n" } else { "" };
+            // Kubernetes drops a marker in the middle of a file, and then cannot read a lone `...`.
+            let mut content = text.lines().skip(1).filter(|line| !is_blank_or_comment(line));
+            let keeps_marker = index > 0 && *lines_before == 0 && content.next() == Some("...");
+            let lacks_marker = needs_marker && !text.starts_with("---");
+            let marker = if lacks_marker || keeps_marker { "---\n" } else { "" };
             let newline = if is_last || text.ends_with('\n') { "" } else { "\n" };
             write!(f, "{marker}{text}{newline}")?;
         }
@@ -135,8 +140,13 @@ impl Document {
             UNICODE_LINE_BREAKS.contains(&character)
                 || matches!(character, '\u{7f}'..='\u{9f}' | '\u{fffe}' | '\u{ffff}')
         };
-        let has_surrogate = || self.text.contains("\\ud") || self.text.contains("\\uD");
-        self.is_json() && (self.text.contains(is_special) || has_surrogate())
+        let has_escape = || ["\\/", "\\ud", "\\uD"].iter().any(|escape| self.text.contains(escape));
+        let has_odd_layout = || {
+            let margins = self.text.trim_matches([' ', '\r', '\n']);
+            margins != margins.trim_matches('\t')
+                || self.text.lines().any(|line| line.trim_start().starts_with(':'))
+        };
+        self.is_json() && (self.text.contains(is_special) || has_escape() || has_odd_layout())
     }
 
     /// Replaces the text of the document, so that it has these objects.
@@ -168,6 +178,10 @@ impl Document {
         objects_in_document(&mut self.root).swap_with_slice(objects);
         result
     }
+}
+
+fn is_blank_or_comment(line: &str) -> bool {
+    line.trim_start().chars().next().is_none_or(|first| first == '#')
 }
 
 /// Serializes a value as YAML, without folding long strings.

@@ -102,7 +102,9 @@ impl ValueBuilder {
                     return Err("expected only letters, digits, - and _ in the name of an anchor");
                 }
             }
-            Event::Scalar { value, style, .. } if style.is_plain() && self.open_brackets > 0 => {
+            Event::Scalar { value, style, .. }
+                if style.is_plain() && !style.is_omitted() && self.open_brackets > 0 =>
+            {
                 let after_colon = rest.trim_ascii_start().strip_prefix(':').unwrap_or_default();
                 if value.starts_with(['?', ':']) || after_colon.starts_with([',', ']', '}']) {
                     return Err("parsers disagree about ? and : at the edge of a value in \

@@ -109,7 +109,8 @@ impl fmt::Debug for Manifests {
 ///
 /// # Errors
 ///
-/// Fails if the manifests contain no pod of a CSI driver, if their containers are above a limit, or
+/// Fails if the manifests contain no pod of a CSI driver, if their `$(NAME)` references expand
+/// to more than 32 MiB, or
 /// if the profile is not Kubernetes.
 pub fn check(
     manifests: &Manifests,
@@ -127,7 +128,8 @@ pub fn check(
 ///
 /// # Errors
 ///
-/// Fails if the manifests contain no pod of a CSI driver, if their containers are above a limit, or
+/// Fails if the manifests contain no pod of a CSI driver, if their `$(NAME)` references expand
+/// to more than 32 MiB, or
 /// if the profile is not Kubernetes.
 pub fn check_with_notes(
     manifests: &Manifests,
