@@ -5,7 +5,8 @@
 //! calls such an object a "content".
 //!
 //! For each kind, the snapshotter waits until the cluster has the CRD, and then watches the
-//! contents. [`snapshot_content`] decides what a content needs, and [`reconciler`] does the work.
+//! contents until that version of the CRD is no longer served.
+//! [`snapshot_content`] decides what a content needs, and [`reconciler`] does the work.
 //! On a node, [`node_adoption`] first finds out which contents belong to that node.
 
 mod driver_calls;
@@ -52,9 +53,10 @@ pub(crate) fn start(context: &ControllerContext, watches: &mut SharedWatches) {
         tracing::warn!("the driver cannot make snapshots: it does not have CREATE_DELETE_SNAPSHOT");
     }
     // A cluster-wide snapshotter runs even if the driver lacks the feature, so that it can tell the
-    // users. That message is not worth a watch on each node.
+    // users, and ask the driver again. That is not worth a watch on each node, except in place of
+    // csi-snapshotter, which would restart until the driver has the feature.
     let is_cluster_wide = driver.local_node().is_none();
-    if has_snapshots || is_cluster_wide {
+    if has_snapshots || is_cluster_wide || config.settings.node_deployment {
         manage_contents(context, watches, &[SnapshotKind::Single]);
     }
     if config.settings.node_deployment {
@@ -103,30 +105,41 @@ fn manage_contents(
     let is_essential = has_snapshots && api_versions == [SnapshotKind::Single];
     let session = watches.session.clone();
     watches.spawn(async move {
-        let health =
-            session.register_watch(&SnapshotContent::plural(&api_versions[0]), is_essential);
-        let kind = wait_for_crds(&reconciler.context, api_versions, node_count, health).await;
-        reconciler.set_kind(kind);
         let run_watch = |label_selector, initial_sync, listener| {
             let objects = reconciler.content_api();
             let watch = WatchSpec { objects, label_selector, initial_sync, is_essential };
-            watch.run(session.clone(), listener)
+            watch.run_while_served(session.clone(), listener)
         };
-        let Some(node) = reconciler.context.driver.local_node() else {
-            return run_watch(None, InitialSync::List, Box::new(queue_listener)).await;
-        };
-        let local_selector = format!("{MANAGED_BY_LABEL}={}", node.name);
-        let local_watch =
-            run_watch(Some(local_selector), InitialSync::Stream, Box::new(queue_listener.clone()));
-        let Some(adoption_listener) = adoption_listener else { return local_watch.await };
-        let both_listeners = Box::new(move |event: &_| {
-            queue_listener(event);
-            adoption_listener(event);
-        });
-        let unlabelled_selector = format!("!{MANAGED_BY_LABEL}");
-        let unlabelled_watch =
-            run_watch(Some(unlabelled_selector), InitialSync::Stream, both_listeners);
-        tokio::join!(local_watch, unlabelled_watch).0
+        loop {
+            let health =
+                session.register_watch(&SnapshotContent::plural(&api_versions[0]), is_essential);
+            let context = &reconciler.context;
+            reconciler.set_kind(wait_for_crds(context, api_versions, &node_count, health).await);
+            let queue_listener = queue_listener.clone();
+            let Some(node) = context.driver.local_node() else {
+                run_watch(None, InitialSync::List, Box::new(queue_listener)).await;
+                continue;
+            };
+            let local_selector = format!("{MANAGED_BY_LABEL}={}", node.name);
+            let local_watch = run_watch(
+                Some(local_selector),
+                InitialSync::Stream,
+                Box::new(queue_listener.clone()),
+            );
+            let Some(adoption_listener) = adoption_listener.clone() else {
+                local_watch.await;
+                continue;
+            };
+            let both_listeners = Box::new(move |event: &_| {
+                queue_listener(event);
+                adoption_listener(event);
+            });
+            let unlabelled_selector = format!("!{MANAGED_BY_LABEL}");
+            tokio::select! {
+                () = local_watch => {}
+                () = run_watch(Some(unlabelled_selector), InitialSync::Stream, both_listeners) => {}
+            }
+        }
     });
 }
 
@@ -135,7 +148,7 @@ fn manage_contents(
 async fn wait_for_crds(
     context: &ControllerContext,
     api_versions: &[SnapshotKind],
-    node_count: Option<NodeCount>,
+    node_count: &Option<NodeCount>,
     health: Arc<WatchHealth>,
 ) -> SnapshotKind {
     let is_for_groups = api_versions != [SnapshotKind::Single];
@@ -163,7 +176,10 @@ async fn wait_for_crds(
                 let resource = SnapshotContent::plural(&api_versions[0]);
                 let message = format!("not managing {resource} for now: {problem}");
                 // Missing CRDs are normal, and so is a Helm chart without permissions for groups.
-                if matches!(problem, ReconcileError::MissingApi(_)) || is_for_groups {
+                let is_forbidden = matches!(problem, ReconcileError::Forbidden(_));
+                if matches!(problem, ReconcileError::MissingApi(_))
+                    || (is_for_groups && is_forbidden)
+                {
                     tracing::info!("{message}");
                 } else {
                     tracing::warn!("{message}");
@@ -174,7 +190,7 @@ async fn wait_for_crds(
         // Groups are checked less often, because most clusters never get their CRDs.
         let interval = if is_for_groups { CRD_POLL_INTERVAL * 6 } else { CRD_POLL_INTERVAL };
         sleep(interval.mul_f64(0.75 + fastrand::f64() / 4.0)).await;
-        if !is_blocking && let Some(node_count) = &node_count {
+        if !is_blocking && let Some(node_count) = node_count {
             sleep(node_count.random_delay(CRD_POLL_DELAY_PER_NODE).await).await;
         }
     }

@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
-use self::request_checks::CheckedController;
+use self::request_checks::{Capabilities, CheckedController};
 use crate::fault_ledger::FaultLedger;
 
 pub(crate) const DRIVER_NAME: &str = "disk.acme.io";
@@ -37,6 +37,7 @@ pub(crate) const TOPOLOGY_KEY: &str = "topology.acme.io/node";
 pub(crate) struct FakeDriver {
     state: Arc<Mutex<FakeDriverState>>,
     pub(crate) readiness: ReadinessHandle,
+    pub(crate) capabilities: Arc<parking_lot::Mutex<Capabilities>>,
     /// Whether the fake driver processes the calls that create, attach, expand or modify a volume,
     /// or create a snapshot. A test sets the value to false to make these calls hang.
     are_calls_allowed: watch::Sender<bool>,
@@ -100,6 +101,10 @@ impl FakeDriver {
         let driver = Self {
             state: Arc::default(),
             readiness: plugin.readiness(),
+            capabilities: Arc::new(parking_lot::Mutex::new(Capabilities {
+                declared: vec![],
+                request_count: 0,
+            })),
             are_calls_allowed: watch::Sender::new(true),
             ledger: FaultLedger::default(),
         };
@@ -118,6 +123,8 @@ impl FakeDriver {
         } else {
             plugin = plugin.group_controller(driver.clone());
         }
+        driver.capabilities.lock().declared = capabilities;
+        let capabilities = Arc::clone(&driver.capabilities);
         let plugin = plugin.controller(CheckedController::new(driver.clone(), capabilities));
         let plugin = plugin.node(driver.clone());
         let plugin = plugin.node_id("node-1").unwrap().topology(TOPOLOGY_KEY, "node-1").unwrap();

@@ -35,6 +35,7 @@ mod gate_after_restarts;
 mod group_snapshots;
 mod imported_volumes;
 mod in_tree_migration;
+mod late_capabilities;
 mod late_watches;
 mod leader_election;
 mod local_volumes;

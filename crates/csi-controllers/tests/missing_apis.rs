@@ -9,7 +9,7 @@ use kube::Api;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::fake_api_server::{FakeApiServer, NotFoundForm};
+use crate::fake_api_server::{FakeApiServer, InjectedFault, NotFoundForm};
 use crate::shared_volumes::{self, attachment, start_with_attachment};
 use crate::{TEST_TIMEOUT, TestCluster, captured_log, eventually};
 
@@ -55,13 +55,61 @@ async fn no_controller_is_stuck_without_the_snapshot_crds() {
     }
 }
 
+fn fail_with_500(api: &FakeApiServer, request: &'static str) {
+    let times = usize::MAX;
+    api.inject_fault(InjectedFault { request, status: 500, times, applies_request: false });
+}
+
 #[tokio::test(start_paused = true)]
-async fn the_snapshotter_is_stuck_if_a_gateway_returns_404_for_snapshots() {
-    for form in NotFoundForm::ALL {
-        let mut cluster = start_with_all_controllers().await;
-        cluster.dialer = cluster.api.gateway_dialer("/apis/snapshot.storage.k8s.io/v1/", form);
-        let (health, _) = health_after_two_minutes(&cluster).await;
-        assert!(health.contains(" 500 ") && health.contains("proxy or gateway"), "{health}");
+async fn a_broken_snapshot_api_fires_only_the_snapshotters_alert_and_passes_the_liveness_probe() {
+    let gateways = [
+        (None, "(500)"),
+        (Some("/apis/snapshot.storage.k8s.io/v1/"), "proxy or gateway has returned"),
+        (Some("/apis/snapshot"), "a CRD that is not established, a leftover APIService"),
+    ];
+    for (gateway, cause) in gateways {
+        for has_leases in [true, false] {
+            let mut cluster = start_with_all_controllers().await;
+            cluster.options.cluster.as_mut().unwrap().leader_election = has_leases;
+            match gateway {
+                Some(path) => {
+                    cluster.dialer = cluster.api.gateway_dialer(path, NotFoundForm::Status)
+                }
+                None => fail_with_500(&cluster.api, "GET volumesnapshotcontents"),
+            }
+            let (health, metrics) = health_after_two_minutes(&cluster).await;
+            assert!(health.contains(" 200 "), "{health}");
+            let is_alert =
+                |line: &&str| line.starts_with("csi_controller_stuck") && line.ends_with('1');
+            let alerts: Vec<_> = metrics.lines().filter(is_alert).collect();
+            assert_eq!(alerts, [r#"csi_controller_stuck{controller="snapshotter"} 1"#]);
+            assert!(captured_log::count(cause) > 0, "{cause}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_permission_for_snapshots_fails_the_liveness_probe() {
+    let cluster = start_with_all_controllers().await;
+    cluster.api.forbid("GET volumesnapshotcontents");
+    let (health, _) = health_after_two_minutes(&cluster).await;
+    assert!(health.contains(" 500 ") && health.contains("snapshotter is stuck"), "{health}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_command_reports_everything_else_if_a_snapshot_resource_cannot_be_listed() {
+    for request in ["GET volumesnapshots", "GET volumesnapshotcontents", "GET volumegroupsnapshots"]
+    {
+        let cluster = TestCluster::start().await;
+        fail_with_500(&cluster.api, request);
+        let client = cluster.api.client();
+        let report = csi_controllers::status::read(client, None, TEST_TIMEOUT).await.unwrap();
+        let [unchecked] = &report.unchecked[..] else { panic!("{report:#?}") };
+        assert!(
+            unchecked.starts_with(&format!("{}: not checked: 500", &request[4..])),
+            "{unchecked}"
+        );
+        assert!(report.drivers[0].claims.is_some() && report.drivers[0].snapshots.is_none());
     }
 }
 
@@ -89,14 +137,21 @@ async fn a_404_from_a_gateway_means_neither_that_a_snapshot_nor_that_its_api_is_
             cluster.dialer = cluster.api.gateway_dialer(prefix, form);
             let client = FakeApiServer::client_for(cluster.dialer.clone());
             let result = csi_controllers::status::read(client, None, TEST_TIMEOUT).await;
-            let error = result.unwrap_err().to_string();
+            let error = match result {
+                // A CRD that was never established looks the same.
+                Ok(report) if prefix == "/apis/snapshot" => report.unchecked.concat(),
+                result => result.unwrap_err().to_string(),
+            };
             assert!(error.contains("a proxy or gateway"), "{form:?}: {error}");
 
             cluster.run_controllers();
             cluster.create_pvc("data", &[("dataSource", snapshot.clone())]);
             cluster.let_controllers_react_to("persistentvolumeclaims").await;
             let events = cluster.event_messages("ProvisioningFailed").concat();
-            assert!(!events.contains("CRD") && !events.contains("does not exist"), "{events}");
+            assert!(
+                !events.contains("install the CRD") && !events.contains("does not exist"),
+                "{events}"
+            );
         }
     }
 }

@@ -41,6 +41,11 @@ pub(crate) enum ReconcileError {
     /// retries after a backoff.
     #[error("{}", printable_line(.0))]
     Failed(String),
+    /// The driver has not declared a capability that the object needs. The controller asks the driver
+    /// again, because some drivers omit capabilities while their backend is down. If nothing has
+    /// changed, the controller reports the error, and retries after a backoff.
+    #[error("{0}")]
+    Unsupported(&'static str),
     /// The object cannot be reconciled because another object, such as its StorageClass, is missing
     /// or not ready. The controller reports the error, and retries after a backoff. The warning
     /// event includes the [`FailureCause`], which `csi-identity status` reads.

@@ -37,6 +37,17 @@ pub(crate) struct GroupResource {
     pub(crate) plural: String,
 }
 
+/// The discovery request that has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DiscoveryError {
+    /// The list of all API groups cannot be read.
+    #[error(transparent)]
+    Groups(kube::Error),
+    /// That list has the API version, but the version's own document cannot be read.
+    #[error(transparent)]
+    Version(kube::Error),
+}
+
 impl GroupResource {
     /// Returns the resource of a request's path, which has no prefix of the server's URL.
     pub(super) fn from_path(path: &str) -> Option<Self> {
@@ -51,15 +62,17 @@ impl GroupResource {
     /// # Errors
     ///
     /// Fails if a request fails, or if its response is not a discovery document.
-    pub(crate) async fn is_served(&self, client: &Client) -> kube::Result<bool> {
+    pub(crate) async fn is_served(&self, client: &Client) -> Result<bool, DiscoveryError> {
         // The groups are listed first, because only a successful response proves anything.
-        let GroupList { groups } = read_discovery(client, "/apis").await?;
+        let GroupList { groups } =
+            read_discovery(client, "/apis").await.map_err(DiscoveryError::Groups)?;
         let mut versions = groups.iter().flat_map(|group| group.versions.iter().flatten());
         if !versions.any(|version| version.group_version == self.api) {
             return Ok(false);
         }
-        let ResourceList { resources } =
-            read_discovery(client, &format!("/apis/{}", self.api)).await?;
+        let ResourceList { resources } = read_discovery(client, &format!("/apis/{}", self.api))
+            .await
+            .map_err(DiscoveryError::Version)?;
         Ok(resources.iter().any(|resource| resource.name == self.plural))
     }
 

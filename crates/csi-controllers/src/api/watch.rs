@@ -29,10 +29,13 @@ use std::time::Duration;
 use kube::Client;
 use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::Event;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::event_stream::WatchEventStream;
-pub(crate) use self::session::{WatchFailure, WatchHealth, WatchIntervals, WatchSession};
+pub(crate) use self::session::{
+    WatchFailure, WatchFailureCause, WatchHealth, WatchIntervals, WatchSession,
+};
 use self::streamed_list::StreamedList;
 use crate::api::error::ReconcileError;
 use crate::api::objects::{Api, ApiObject};
@@ -82,9 +85,25 @@ impl<K: ApiObject> WatchSpec<K> {
     /// Runs the watch forever, and calls `listener` with each event. After an interruption or a
     /// resync, the listener also gets objects that have not changed.
     pub(crate) async fn run(self, session: WatchSession, listener: WatchListener<K>) -> Infallible {
-        let mut relist_signal = session.relist_signal();
+        let mut watcher = self.start(session, listener);
+        loop {
+            watcher.run_once().await;
+        }
+    }
+
+    /// Runs the watch like [`Self::run`], but returns when the cluster no longer has its API.
+    pub(crate) async fn run_while_served(self, session: WatchSession, listener: WatchListener<K>) {
+        let mut watcher = self.start(session, listener);
+        let is_served = |failure: WatchFailure| failure.cause != WatchFailureCause::MissingApi;
+        while watcher.watch_health.failure().is_none_or(is_served) {
+            watcher.run_once().await;
+        }
+    }
+
+    fn start(self, session: WatchSession, listener: WatchListener<K>) -> RunningWatch<K> {
         let watch_health = session.register_watch(self.objects.plural(), self.is_essential);
-        let mut watcher = RunningWatch {
+        RunningWatch {
+            relist_signal: session.relist_signal(),
             tries_streamed_list: self.initial_sync == InitialSync::List,
             watch: self,
             session,
@@ -97,12 +116,6 @@ impl<K: ApiObject> WatchSpec<K> {
             max_listed_objects: 0,
             stream_refusals: 0,
             backoff: FIRST_BACKOFF,
-        };
-        loop {
-            tokio::select! {
-                () = watcher.sync_and_watch_once() => {}
-                _ = relist_signal.changed() => watcher.set_version(None),
-            }
         }
     }
 }
@@ -111,6 +124,7 @@ impl<K: ApiObject> WatchSpec<K> {
 struct RunningWatch<K> {
     watch: WatchSpec<K>,
     session: WatchSession,
+    relist_signal: watch::Receiver<()>,
     watch_health: Arc<WatchHealth>,
     listener: WatchListener<K>,
     /// The resourceVersion at which the next watch request resumes, or `None` if the watch first
@@ -137,6 +151,16 @@ struct RunningWatch<K> {
 }
 
 impl<K: ApiObject> RunningWatch<K> {
+    /// Runs one round of the watch, which ends early if all watches have to read their objects again.
+    async fn run_once(&mut self) {
+        let mut relist_signal = self.relist_signal.clone();
+        tokio::select! {
+            () = self.sync_and_watch_once() => {}
+            _ = relist_signal.changed() => self.set_version(None),
+        }
+        self.relist_signal = relist_signal;
+    }
+
     /// Runs one round of a watch: lists all objects if needed, and then makes one watch request. If
     /// either step fails, sleeps for the backoff.
     async fn sync_and_watch_once(&mut self) {

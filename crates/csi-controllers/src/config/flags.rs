@@ -3,12 +3,13 @@
 //! | type | its flags say |
 //! |---|---|
 //! | [`Options`] | which controllers run, and in which pod |
-//! | [`ClusterOptions`] | how one process manages the volumes of the whole cluster |
+//! | [`ClusterFlags`], which fill [`ClusterOptions`] | how one process manages the volumes of the whole cluster |
 //! | [`Settings`] | everything else: limits, intervals, names and feature gates |
 //!
 //! The declarations serve drivers in Rust, `csi-identity agent`, and the replacements of the
 //! upstream sidecars. To find a flag's effect, search for its field: the controllers read it as
-//! `config.settings.FIELD` or `config.cluster.FIELD`.
+//! `config.settings.FIELD` or `config.cluster.FIELD`, unless `resolved.rs` computes a value from it,
+//! as it does for the fields of [`Options`].
 
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;

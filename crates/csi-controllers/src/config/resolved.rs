@@ -182,6 +182,10 @@ impl ResolvedConfig {
         self.controllers.contains(&controller)
     }
 
+    pub(crate) fn manages_group_snapshots(&self) -> bool {
+        self.runs_controller(Controller::Snapshotter) && self.features.group_snapshots
+    }
+
     /// Returns the timeout of a controller's driver calls.
     pub(crate) fn call_timeout(&self, controller: Controller) -> Duration {
         let own_timeout = match controller {

@@ -253,7 +253,7 @@ fn check_restore_source(
     let name = snapshot.name_any();
     let RequestedVolume { driver, size_bytes, volume_mode, .. } = target;
     if !driver.has_capability(ControllerCapability::CreateDeleteSnapshot) {
-        return Err("the driver does not support snapshots".into());
+        return Err(ReconcileError::Unsupported("the driver does not support snapshots"));
     }
     if is_deleted_without_finalizer(snapshot, RESTORE_FINALIZER) {
         return Err(format!("VolumeSnapshot {name} is being deleted").into());
@@ -306,7 +306,7 @@ fn check_clone_source(
     let name = pvc.name_any();
     let RequestedVolume { driver, size_bytes, volume_mode, .. } = target;
     if !driver.has_capability(ControllerCapability::CloneVolume) {
-        return Err("the driver cannot clone volumes".into());
+        return Err(ReconcileError::Unsupported("the driver cannot clone volumes"));
     }
     if is_deleted_without_finalizer(pvc, CLONE_FINALIZER) {
         return Err(format!("PVC {name} is being deleted").into());

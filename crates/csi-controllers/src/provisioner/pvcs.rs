@@ -255,6 +255,7 @@ impl Reconciler for PvcReconciler {
             Ok(true) => metrics.record_success(&labels, started_at.elapsed()),
             Err(
                 ReconcileError::Failed(_)
+                | ReconcileError::Unsupported(_)
                 | ReconcileError::Blocked(..)
                 | ReconcileError::Forbidden(_)
                 | ReconcileError::MissingApi(_)
@@ -473,7 +474,7 @@ impl PvcReconciler {
             uses_immediate_topology: config.immediate_topology,
         };
         let result = self.locations.choose_requirements(client, driver, topology_request).await;
-        if let Err(ReconcileError::Failed(_)) = &result
+        if let Err(ReconcileError::Failed(_) | ReconcileError::Unsupported(_)) = &result
             && let Some(node) = &request.selected_node
             && let Some(reason) =
                 selected_node::why_node_is_unusable(&self.context, node, attempts.step_age())

@@ -21,6 +21,7 @@ mod annotated_pvs;
 mod free_space;
 mod pvc_status;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -65,6 +66,7 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches, st
         annotated_pvs: annotated_pvs.clone(),
         reservation_lock: PriorityMutex::default(),
         forbidden_warning: Once::new(),
+        has_seen_node_expansion: AtomicBool::new(false),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
     let has_recovery = context.config.features.expansion_recovery;
@@ -87,6 +89,7 @@ struct ExpansionReconciler {
     reservation_lock: PriorityMutex<()>,
     /// Ensures that the warning about a missing RBAC permission to list pods is logged only once.
     forbidden_warning: Once,
+    has_seen_node_expansion: AtomicBool,
 }
 
 /// One expansion: a PVC, its PV, and the size that the volume has to reach.
@@ -177,21 +180,47 @@ impl ExpansionReconciler {
         let ControllerContext { driver_watch, config, .. } = &self.context;
         let ExpansionTarget { pvc, pv, size } = target;
         driver_watch.check_ready()?;
+        let has_node_expansion = self.has_node_expansion().await?;
         let _reservation_guard = self.reservation_lock.lock().await;
         // The check is cheap and ignores the backoff, so a waiting volume grows as soon as there is
         // enough free space.
-        let obstacle = free_space::why_volume_cannot_grow(&self.context, pvc, pv, size).await?;
+        let obstacle = if has_node_expansion {
+            free_space::why_volume_cannot_grow(&self.context, pvc, pv, size).await?
+        } else {
+            Some("the driver cannot expand volumes".to_owned())
+        };
         attempts.begin_step("promise", &(&id.uid, &size.0, delay, obstacle.is_some()))?;
         attempts.require_step_age(delay.unwrap_or_default())?;
         if let Some(reason) = obstacle {
             self.save_progress(target, ExpansionProgress::Infeasible(&reason)).await?;
-            attempts.delay_next_attempt(config.max_backoff);
+            // A missing capability gets the usual backoff, because it may appear at any time.
+            if has_node_expansion {
+                attempts.delay_next_attempt(config.max_backoff);
+            }
             return Err(reason.into());
         }
         let updated_pvc = self.record_start(target, &preparation).await?;
         let needs_node_expansion = true;
         self.record_new_size(ExpansionTarget { pvc: &updated_pvc, ..target }, needs_node_expansion)
             .await
+    }
+
+    /// Returns whether the kubelet can expand the volumes of a driver without ControllerExpandVolume.
+    /// Fails with `Pending` if the driver has that call by now, because the PV would otherwise show
+    /// a size that the disk does not have.
+    async fn has_node_expansion(&self) -> Result<bool, ReconcileError> {
+        let context = &self.context;
+        // Only the kubelet expands local volumes, so such a driver is asked only before a refusal.
+        let is_local = context.driver.local_node().is_some();
+        if is_local && free_space::has_node_expansion(context).await? {
+            return Ok(true);
+        }
+        context.check_for_new_capabilities().await?;
+        if !is_local && !self.has_seen_node_expansion.load(Ordering::Relaxed) {
+            let is_declared = free_space::has_node_expansion(context).await?;
+            self.has_seen_node_expansion.store(is_declared, Ordering::Relaxed);
+        }
+        Ok(self.has_seen_node_expansion.load(Ordering::Relaxed))
     }
 
     /// Calls ControllerExpandVolume, and records the result in the PV and the PVC.

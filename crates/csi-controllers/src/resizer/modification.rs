@@ -148,7 +148,12 @@ impl ModificationReconciler {
         let ControllerContext { client, driver, config, .. } = &self.context;
         let class_parameters =
             attributes_class::read_attributes_class_parameters(client, driver, class_name).await;
-        if let Err(ReconcileError::Failed(_) | ReconcileError::MissingApi(_)) = class_parameters {
+        if let Err(
+            ReconcileError::Failed(_)
+            | ReconcileError::Unsupported(_)
+            | ReconcileError::MissingApi(_),
+        ) = class_parameters
+        {
             let patch = modification_patch(pvc, class_name, ModificationProgress::Pending);
             patch_pvc_status(client, pvc, patch).await?;
         }

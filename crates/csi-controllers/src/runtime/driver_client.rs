@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::NO_CAPACITY;
-use csi_identity::{Backoff, Counted, Metrics, Monitor, ProbeOutcome};
+use csi_identity::{Backoff, ControllerCapability, Counted, Metrics, Monitor, ProbeOutcome};
 use csi_proto::csi::v1::controller_client::ControllerClient;
 use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
 use csi_proto::csi::v1::group_controller_client::GroupControllerClient;
@@ -405,6 +405,24 @@ impl DriverClient {
             }
             _ => false,
         });
+        let capabilities = self.controller_capabilities().await?;
+
+        let mut provisioner_identity = format!("{}-{name}", config.process_id);
+        let scope = if config.deployment == DeploymentMode::PerNode {
+            let node = self.describe_node(config, has_topology).await?;
+            provisioner_identity = format!("{provisioner_identity}-{}", node.name);
+            ManagedScope::Node(node)
+        } else {
+            ManagedScope::Cluster { has_topology: has_topology && config.features.topology }
+        };
+        let has_group_snapshots =
+            config.manages_group_snapshots() && self.supports_group_snapshots().await?;
+        Ok(DriverInfo { name, scope, capabilities, has_group_snapshots, provisioner_identity })
+    }
+
+    pub(super) async fn controller_capabilities(
+        &self,
+    ) -> Result<Vec<ControllerCapability>, ReconcileError> {
         let request = ControllerGetCapabilitiesRequest {};
         let response = match self.call(self.controller().controller_get_capabilities(request)).await
         {
@@ -420,26 +438,14 @@ impl DriverClient {
         // The capabilities are sorted, so that a different order does not count as a changed
         // driver.
         capabilities.sort();
-
-        let mut provisioner_identity = format!("{}-{name}", config.process_id);
-        let scope = if config.deployment == DeploymentMode::PerNode {
-            let node = self.describe_node(config, has_topology).await?;
-            provisioner_identity = format!("{provisioner_identity}-{}", node.name);
-            ManagedScope::Node(node)
-        } else {
-            ManagedScope::Cluster { has_topology: has_topology && config.features.topology }
-        };
-        let wants_group_snapshots =
-            config.runs_controller(Controller::Snapshotter) && config.features.group_snapshots;
-        let has_group_snapshots = wants_group_snapshots && self.supports_group_snapshots().await?;
-        Ok(DriverInfo { name, scope, capabilities, has_group_snapshots, provisioner_identity })
+        Ok(capabilities)
     }
 
     /// Returns whether the driver supports group snapshots.
     ///
     /// Like csi-snapshotter, this calls the GroupController service directly, because not every
     /// driver with that service declares it as a plugin capability.
-    async fn supports_group_snapshots(&self) -> Result<bool, ReconcileError> {
+    pub(super) async fn supports_group_snapshots(&self) -> Result<bool, ReconcileError> {
         use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
         let request = GroupControllerGetCapabilitiesRequest {};
         let result =

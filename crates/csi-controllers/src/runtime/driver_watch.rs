@@ -4,8 +4,8 @@
 //!
 //! - **Absent**: the driver has not reported its name and capabilities, so controllers do not start
 //!   and Leases are not held. The task retries with a backoff until the driver is present.
-//! - **Present**: the driver's [`DriverInfo`] is published. When the connection is lost, or when
-//!   the driver becomes ready again, the task starts to reconnect.
+//! - **Present**: the driver's [`DriverInfo`] is published. When the connection is lost, when the
+//!   driver becomes ready again, or when it has a new capability, the task starts to reconnect.
 //! - **Reconnecting**: the task queries the driver again, and the old [`DriverInfo`] stays
 //!   published. If the driver does not respond within [`RESTART_GRACE_PERIOD`], it becomes absent.
 //!
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::{Backoff, Monitor, ProbeOutcome, Readiness};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::ReconcileError;
@@ -71,6 +71,8 @@ pub(crate) struct DriverWatch {
     is_confirmed: watch::Receiver<bool>,
     /// The parts of the storage backend that the latest Probe has reported as broken.
     faults: watch::Receiver<Option<String>>,
+    /// Notified when a controller finds that the published capabilities are outdated.
+    is_outdated: Arc<Notify>,
 }
 
 impl DriverWatch {
@@ -95,6 +97,7 @@ impl DriverWatch {
             readiness,
             is_confirmed,
             faults: monitor.faults(),
+            is_outdated: Arc::default(),
         };
         let confirm_readiness = driver_watch.clone().keep_confirming_readiness(
             driver_client,
@@ -104,6 +107,7 @@ impl DriverWatch {
             recovery_sender.clone(),
         );
         let mut task_watch = driver_watch.clone();
+        let is_outdated = Arc::clone(&driver_watch.is_outdated);
         let track_driver = async move {
             // With `--gate-on-readiness`, no controller may start before the result of the first
             // Probe is known.
@@ -138,6 +142,7 @@ impl DriverWatch {
                         sleep(RECONNECT_DELAY).await;
                     }
                     () = task_watch.wait_until_ready_again(&recovery_sender) => {}
+                    () = is_outdated.notified() => {}
                 }
             }
         };
@@ -168,6 +173,14 @@ impl DriverWatch {
     pub(crate) async fn wait_until_gone(&self, name: &str) {
         let mut driver = self.driver.clone();
         _ = driver.wait_for(|info| info.as_ref().is_none_or(|info| info.name != name)).await;
+    }
+
+    /// Queries the driver again, unless it has changed since it was `known`. The controllers restart
+    /// if the result differs.
+    pub(super) fn describe_again(&self, known: &DriverInfo) {
+        if self.driver.borrow().as_deref() == Some(known) {
+            self.is_outdated.notify_waiters();
+        }
     }
 
     /// Waits until the driver is reachable again or ready again.

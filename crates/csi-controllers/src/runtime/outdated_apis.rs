@@ -5,7 +5,7 @@ use csi_identity::ControllerCapability;
 use kube::Client;
 
 use crate::Controller;
-use crate::api::missing_api::GroupResource;
+use crate::api::missing_api::{DiscoveryError, GroupResource};
 use crate::config::resolved::ResolvedConfig;
 use crate::volumes::driver_info::DriverInfo;
 
@@ -63,7 +63,7 @@ pub(super) async fn outdated_api_warnings(
     client: &Client,
     config: &ResolvedConfig,
     driver: &DriverInfo,
-) -> kube::Result<Vec<String>> {
+) -> Result<Vec<String>, DiscoveryError> {
     let runs_snapshotter = config.runs_controller(Controller::Snapshotter);
     let runs_provisioner = config.runs_controller(Controller::Provisioner);
     let modifies_volumes = (runs_provisioner || config.runs_controller(Controller::Resizer))
@@ -111,7 +111,7 @@ impl RequiredApi {
         &self,
         client: &Client,
         versions: &[&'static str],
-    ) -> kube::Result<Option<&'static str>> {
+    ) -> Result<Option<&'static str>, DiscoveryError> {
         for version in versions {
             let api = format!("{}/{version}", self.group);
             if (GroupResource { api, plural: self.plural.to_owned() }).is_served(client).await? {

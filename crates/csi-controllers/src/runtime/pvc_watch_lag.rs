@@ -4,8 +4,9 @@
 //! the user has deleted the PVC and its PV, nothing else shows that the volume exists. CreateVolume
 //! would return that volume, and its new PV would delete it, even if the user has retained it.
 //!
-//! The two watches are compared by their resourceVersions. The lag ends with the first later change
-//! of any PVC, so a new PVC or a PVC that gets bound ends it.
+//! The two watches are compared by their resourceVersions. Like the other guards against late
+//! watches, this needs PVs, PVCs and VolumeAttachments in one etcd, as is the default. The lag ends
+//! with the first later change of any PVC, so a new PVC or a PVC that gets bound ends it.
 
 use std::sync::Arc;
 

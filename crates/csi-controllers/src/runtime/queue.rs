@@ -184,7 +184,10 @@ impl WorkQueue {
         context: ControllerContext,
         reconciler: Arc<W>,
     ) -> Infallible {
-        let ControllerContext { config, in_flight, worker_count, mut driver_watch, .. } = context;
+        let context = Arc::new(context);
+        let ControllerContext { config, in_flight, .. } = &*context;
+        let worker_count = context.worker_count;
+        let mut driver_watch = context.driver_watch.clone();
         let backoff = BackoffRange {
             first: config.settings.retry_interval_start,
             longest: config.max_backoff,
@@ -208,8 +211,13 @@ impl WorkQueue {
                     .start_next_attempt(Instant::now(), running_retries < max_retries);
                 let Some(StartedAttempt { id, retry_state, is_retry }) = next else { break };
                 running_retries += usize::from(is_retry);
-                let work =
-                    self.clone().run_attempt(Arc::clone(&reconciler), id, retry_state, backoff);
+                let work = self.clone().run_attempt(
+                    Arc::clone(&context),
+                    Arc::clone(&reconciler),
+                    id,
+                    retry_state,
+                    backoff,
+                );
                 running.spawn(with_retry_flag(is_retry, work).map(move |()| {
                     drop(in_flight_guard);
                     is_retry
@@ -235,6 +243,7 @@ impl WorkQueue {
     /// attempt.
     async fn run_attempt<W: Reconciler>(
         self,
+        context: Arc<ControllerContext>,
         reconciler: Arc<W>,
         id: Arc<ObjectId>,
         mut retry_state: RetryState,
@@ -251,7 +260,18 @@ impl WorkQueue {
         )
         .catch_unwind()
         .await;
-        let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
+        let mut result =
+            result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
+        if let Err(ReconcileError::Unsupported(_)) = result {
+            let ask_again = async {
+                context.check_for_new_capabilities().await?;
+                context.check_for_new_group_snapshots().await
+            };
+            // If the driver does not respond, its earlier response still holds.
+            if let Err(pending @ ReconcileError::Pending(_)) = Box::pin(ask_again).await {
+                result = Err(pending);
+            }
+        }
         let error = result.err().filter(|error| !matches!(error, ReconcileError::ObjectDeleted));
         tracked_object.end_attempt(error.as_ref());
         retry_state.tracked_object = Some(tracked_object);

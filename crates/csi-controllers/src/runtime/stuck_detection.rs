@@ -3,6 +3,10 @@
 //! A controller is *stuck* if one of these has failed for [`STUCK_AFTER`]: a watch that the
 //! controller cannot work without, the test of the watches' connection, or the requests for its
 //! Lease. A missing RBAC permission counts as a failure, but a missing CRD does not.
+//!
+//! If the API server cannot serve the snapshot API, only the snapshotter is stuck. It keeps its
+//! Lease and passes the health check, because neither another replica nor a restart would help,
+//! and a restart would interrupt the other controllers.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -10,13 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::Monitor;
+use kube::Resource;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::Controller;
 use crate::api::client::ApiServer;
-use crate::api::watch::WatchSession;
+use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
+use crate::api::watch::{WatchFailure, WatchFailureCause, WatchSession};
 use crate::runtime::metrics::ControllerMetrics;
 
 /// How long a controller must be unable to use the API server to count as stuck. A normal restart
@@ -35,7 +41,12 @@ pub(crate) struct StuckDetector {
     metrics: ControllerMetrics,
     server: Arc<ApiServer>,
     /// The error of each controller that cannot use the API server, by the controller's name.
-    reasons: Arc<Mutex<BTreeMap<&'static str, String>>>,
+    reasons: Arc<Mutex<BTreeMap<&'static str, StuckReason>>>,
+}
+
+struct StuckReason {
+    message: String,
+    fails_health_check: bool,
 }
 
 impl StuckDetector {
@@ -50,23 +61,32 @@ impl StuckDetector {
     /// Reports in the health check and the metrics that the given controllers are stuck for
     /// `reason`. If `reason` is `None`, reports that they work.
     pub(crate) fn set_stuck_reason(&self, controllers: &[Controller], reason: Option<&str>) {
-        let mut reasons = self.reasons.lock();
-        for controller in controllers.iter().map(|controller| controller.name()) {
-            self.metrics.set_stuck(controller, reason.is_some());
-            let old_reason = match reason {
-                Some(reason) => reasons.insert(controller, reason.to_owned()),
-                None => reasons.remove(controller),
-            };
-            match (old_reason, reason) {
-                (None, Some(reason)) => {
-                    tracing::error!(controller, "controller is stuck: {reason}");
-                }
-                (Some(_), None) => tracing::info!(controller, "controller is no longer stuck"),
-                _ => {}
-            }
+        for &controller in controllers {
+            let reason = reason.map(|message| StuckReason {
+                message: message.to_owned(),
+                fails_health_check: true,
+            });
+            self.set_state(controller, reason);
         }
-        let lines: Vec<_> =
-            reasons.iter().map(|(name, reason)| format!("the {name} is stuck: {reason}")).collect();
+    }
+
+    fn set_state(&self, controller: Controller, reason: Option<StuckReason>) {
+        let controller = controller.name();
+        let mut reasons = self.reasons.lock();
+        self.metrics.set_stuck(controller, reason.is_some());
+        match (reasons.remove(controller), &reason) {
+            (None, Some(reason)) => {
+                tracing::error!(controller, "controller is stuck: {}", reason.message);
+            }
+            (Some(_), None) => tracing::info!(controller, "controller is no longer stuck"),
+            _ => {}
+        }
+        reasons.extend(reason.map(|reason| (controller, reason)));
+        let lines: Vec<_> = reasons
+            .iter()
+            .filter(|(_, reason)| reason.fails_health_check)
+            .map(|(name, reason)| format!("the {name} is stuck: {}", reason.message))
+            .collect();
         // The check fails only if the API server has ever responded to this process. Helm charts
         // use the check as a liveness probe, and during a long outage of the API server, repeated
         // restarts would only put the container into a backoff of minutes.
@@ -94,20 +114,37 @@ impl StuckDetector {
                 let failure = failure?;
                 failure.is_blocking.then_some((resource, failure))
             });
-            let oldest_failure = blocking_failures.min_by_key(|(_, failure)| failure.since);
-            match oldest_failure {
-                Some((resource, failure)) if failure.since.elapsed() >= STUCK_AFTER => {
-                    self.set_stuck_reason(
-                        controllers,
-                        Some(&format!("{resource}: {}", failure.message)),
-                    );
-                    is_stuck.notify_one();
+            let (snapshot_failures, mut other_failures): (Vec<_>, Vec<_>) =
+                blocking_failures.partition(is_broken_snapshot_api);
+            // The test of the connection reads the snapshot API if no other resource is watched.
+            if controllers == [Controller::Snapshotter] && !snapshot_failures.is_empty() {
+                other_failures.retain(|(resource, _)| *resource != WatchSession::CONNECTION);
+            }
+            if let Some(reason) = lasting_failure(&other_failures) {
+                self.set_stuck_reason(controllers, Some(&reason));
+                is_stuck.notify_one();
+            } else if other_failures.is_empty() && start.elapsed() >= WATCHES_WORK_AFTER {
+                for &controller in controllers {
+                    if controller != Controller::Snapshotter || snapshot_failures.is_empty() {
+                        self.set_state(controller, None);
+                    } else if let Some(message) = lasting_failure(&snapshot_failures) {
+                        let reason = StuckReason { message, fails_health_check: false };
+                        self.set_state(controller, Some(reason));
+                    }
                 }
-                None if start.elapsed() >= WATCHES_WORK_AFTER => {
-                    self.set_stuck_reason(controllers, None);
-                }
-                _ => {}
             }
         }
     }
+}
+
+/// Whether the watch of VolumeSnapshotContents fails for another reason than a missing permission.
+fn is_broken_snapshot_api((resource, failure): &(&str, WatchFailure)) -> bool {
+    *resource == SnapshotContent::plural(&SnapshotKind::Single)
+        && failure.cause != WatchFailureCause::Forbidden
+}
+
+/// Returns the resource and the error of the oldest failure, if it has lasted for [`STUCK_AFTER`].
+fn lasting_failure(failures: &[(&str, WatchFailure)]) -> Option<String> {
+    let (resource, failure) = failures.iter().min_by_key(|(_, failure)| failure.since)?;
+    (failure.since.elapsed() >= STUCK_AFTER).then(|| format!("{resource}: {}", failure.message))
 }

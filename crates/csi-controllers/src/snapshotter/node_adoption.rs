@@ -46,7 +46,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) fn start(
     watches: &mut SharedWatches,
     snapshots: Arc<SnapshotReconciler>,
-) -> impl Fn(&Event<SnapshotContent>) + use<> {
+) -> impl Fn(&Event<SnapshotContent>) + Clone + use<> {
     let reconciler = Arc::new(AdoptionReconciler {
         snapshots,
         local_volume_handles: watches.volume_handles(),

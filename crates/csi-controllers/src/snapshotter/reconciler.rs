@@ -12,7 +12,6 @@
 //! response contains the ID with which the snapshot can be deleted.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::OnceLock;
 
 use csi_identity::{ControllerCapability, printable_line};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -47,7 +46,7 @@ pub(super) struct SnapshotReconciler {
     pub(super) context: ControllerContext,
     /// Whether this reconciler manages VolumeSnapshotContents or VolumeGroupSnapshotContents, and
     /// in which API version. The value is set before the watch of those objects starts.
-    kind: OnceLock<SnapshotKind>,
+    kind: Mutex<SnapshotKind>,
     unready_groups: UnreadyGroupCache,
     /// The responses of CreateSnapshot or CreateVolumeGroupSnapshot that could not be written into
     /// the status of their Kubernetes object. A retry repeats only the write, because a driver that
@@ -122,16 +121,16 @@ impl SnapshotReconciler {
     pub(super) fn new(context: ControllerContext) -> Self {
         Self {
             context,
-            kind: OnceLock::new(),
+            kind: Mutex::default(),
             unready_groups: UnreadyGroupCache::default(),
             unsaved_responses: Mutex::default(),
         }
     }
 
     /// Sets whether this reconciler manages VolumeSnapshotContents or VolumeGroupSnapshotContents,
-    /// and in which API version. Only the first call has an effect.
+    /// and in which API version.
     pub(super) fn set_kind(&self, kind: SnapshotKind) {
-        self.kind.get_or_init(|| kind);
+        *self.kind.lock() = kind;
     }
 
     /// Returns the API client for the objects that this reconciler manages: either
@@ -381,10 +380,10 @@ impl SnapshotReconciler {
         let has_snapshots = driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
         match self.kind() {
             SnapshotKind::Single if !has_snapshots => {
-                Err("the driver does not support snapshots".into())
+                Err(ReconcileError::Unsupported("the driver does not support snapshots"))
             }
             SnapshotKind::Group(_) if !driver.has_group_snapshots => {
-                Err("the driver does not support group snapshots".into())
+                Err(ReconcileError::Unsupported("the driver does not support group snapshots"))
             }
             _ => driver_watch.check_ready(),
         }
@@ -441,7 +440,7 @@ impl SnapshotReconciler {
     /// Returns whether this reconciler manages VolumeSnapshotContents or
     /// VolumeGroupSnapshotContents, and in which API version.
     fn kind(&self) -> SnapshotKind {
-        self.kind.get().copied().unwrap_or_default()
+        *self.kind.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Lists Kubernetes objects page by page, and records which objects could not be read.
 //!
-//! Three problems do not fail the whole report: RBAC forbids a list, the cluster lacks an API, or
-//! an object cannot be parsed. The reader records these problems for `Report::unchecked`, and
-//! callers can query whether a list was complete. Any other failure is a [`ReadError`].
+//! Four problems do not fail the whole report: RBAC forbids a list, the cluster lacks an API, the
+//! API server cannot serve a custom resource, or an object cannot be parsed. The reader records
+//! these problems for `Report::unchecked`, and callers can query whether a list was complete. Any
+//! other failure is a [`ReadError`].
 //!
 //! Callers define their own types with the few fields that they need. Nodes and pods are large, so
 //! callers can also read them as the tables that `kubectl get` prints.
@@ -71,7 +72,8 @@ pub(super) struct ListRequest<'a> {
     /// Whether the labels and annotations of each object are requested too, if the list is read as
     /// a `kubectl get` table.
     includes_row_metadata: bool,
-    /// Whether the resource is defined by a CRD, so that a 404 means that the CRD is not installed.
+    /// Whether the resource is defined by a CRD, so that it can be missing or broken in a healthy
+    /// cluster.
     is_custom_resource: bool,
 }
 
@@ -85,7 +87,7 @@ pub(super) struct ClusterReader {
     /// The messages for the status report that tell the user what could not be checked.
     unchecked: Mutex<BTreeSet<String>>,
     /// The resources that could not be listed in all or some namespaces, because RBAC forbids the
-    /// list or the cluster lacks the API.
+    /// list, or because the API is missing or broken.
     unlisted_resources: Mutex<BTreeSet<&'static str>>,
     /// The objects that could not be parsed, as `namespace/name`, by resource.
     unparsable_objects: Mutex<BTreeMap<&'static str, BTreeSet<String>>>,
@@ -98,6 +100,8 @@ pub(super) enum CrdListResult {
     Forbidden,
     /// The CRD is not installed in the cluster.
     Missing,
+    /// The API server cannot serve the objects, for example because a conversion webhook is down.
+    Broken,
 }
 
 /// Whether the API server allowed a `list` request.
@@ -107,13 +111,16 @@ enum ListAccess {
     Forbidden,
     /// The cluster does not have the API. The string is the error message, which names the API.
     MissingApi(String),
+    /// The API server cannot serve this custom resource. The string is the cause.
+    Broken(String),
 }
 
 /// The API server's response to the request for one page of a list.
 enum PageResponse {
     /// The JSON body of the page.
     Body(Vec<u8>),
-    /// The API server returned no page, because the list is forbidden or its API is missing.
+    /// The API server returned no page, because the list is forbidden, or its API is missing or
+    /// broken.
     Refused(ListAccess),
 }
 
@@ -285,11 +292,14 @@ impl ClusterReader {
             let list =
                 ListRequest { is_custom_resource: true, ..ListRequest::new(api_path, plural) };
             let access = self.read_pages(list, &OBJECTS_FORMAT, |_, object| handle(object)).await?;
-            if matches!(access, ListAccess::MissingApi(_)) {
-                continue;
-            }
-            let was_listed = self.record_access(list, access);
-            return Ok(if was_listed { CrdListResult::Listed } else { CrdListResult::Forbidden });
+            let result = match access {
+                ListAccess::MissingApi(_) => continue,
+                ListAccess::Allowed => CrdListResult::Listed,
+                ListAccess::Forbidden => CrdListResult::Forbidden,
+                ListAccess::Broken(_) => CrdListResult::Broken,
+            };
+            self.record_access(list, access);
+            return Ok(result);
         }
         Ok(CrdListResult::Missing)
     }
@@ -375,6 +385,9 @@ impl ClusterReader {
         match (access, list.namespace) {
             (ListAccess::Allowed, _) => return true,
             (ListAccess::MissingApi(message), _) => self.add_unchecked(message),
+            (ListAccess::Broken(cause), _) => {
+                self.add_unchecked(format!("{}: not checked: {cause}", list.plural));
+            }
             (ListAccess::Forbidden, Some(namespace)) => {
                 self.record_forbidden(&format!("{} in namespace {namespace}", list.plural));
             }
@@ -403,10 +416,14 @@ impl ClusterReader {
         let mut continue_token = None;
         loop {
             let request = self.request_page(list, format, continue_token);
-            let response = timeout(self.timeout, request)
-                .await
-                .map_err(|_| list_error(format!("no response within {:?}", self.timeout)))?
-                .map_err(|error| list_error(format_with_causes(&*error)))?;
+            let Ok(response) = timeout(self.timeout, request).await else {
+                let cause = format!("no response within {:?}", self.timeout);
+                if list.is_custom_resource {
+                    return Ok(ListAccess::Broken(cause));
+                }
+                return Err(list_error(cause));
+            };
+            let response = response.map_err(|error| list_error(format_with_causes(&*error)))?;
             let body = match response {
                 PageResponse::Body(body) => body,
                 PageResponse::Refused(access) => return Ok(access),
@@ -433,7 +450,8 @@ impl ClusterReader {
         self.unparsable_objects.lock().entry(plural).or_default().insert(name);
     }
 
-    /// Requests one page of a list. A forbidden list and a missing API are not errors.
+    /// Requests one page of a list. A forbidden list, a missing API and a broken custom resource
+    /// are not errors.
     async fn request_page(
         &self,
         list: ListRequest<'_>,
@@ -467,7 +485,15 @@ impl ClusterReader {
                 }
                 let message =
                     if status.message.is_empty() { "no message" } else { &status.message };
-                Err(format!("{code}: {message}").into())
+                let cause = format!("{code}: {message}");
+                // 502 stands for a gateway's response. The API server returns 429 while it cannot
+                // fill its cache of the resource.
+                let is_broken = code == StatusCode::TOO_MANY_REQUESTS
+                    || (code.is_server_error() && code != StatusCode::BAD_GATEWAY);
+                if list.is_custom_resource && is_broken {
+                    return Ok(PageResponse::Refused(ListAccess::Broken(cause)));
+                }
+                Err(cause.into())
             }
         }
     }

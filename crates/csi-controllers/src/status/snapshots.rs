@@ -97,6 +97,11 @@ struct PartialSnapshotClass {
 }
 
 impl UnreadySnapshots {
+    /// Whether the API server has failed to list the snapshots or their contents.
+    pub(super) fn is_broken(&self) -> bool {
+        [self.snapshots_result, self.contents_result].contains(&CrdListResult::Broken)
+    }
+
     /// Lists either the VolumeSnapshots or the VolumeGroupSnapshots with their contents, and finds
     /// out what each unready snapshot waits for. The snapshot classes are listed only if a snapshot
     /// has no content object.

@@ -380,11 +380,12 @@ fn take_snapshot_waits(
         let is_csi_driver = driver.contains('.') && !pvs.non_csi_provisioners.contains(driver);
         is_csi_driver.then(|| driver.clone())
     });
+    let is_broken = snapshots.is_broken() || group_snapshots.is_broken();
     let mut group_waits = group_snapshots.waits;
     assign_drivers(reader, &mut group_waits, "VolumeGroupSnapshot", |_| None);
     waits.append(&mut group_waits);
     waits.retain(|wait| is_wanted(&wait.driver));
-    if waits.is_empty() && snapshots.contents_result == CrdListResult::Forbidden {
+    if waits.is_empty() && (is_broken || snapshots.contents_result == CrdListResult::Forbidden) {
         return None;
     }
     Some(waits)

@@ -21,7 +21,9 @@ pub(crate) async fn read_attributes_class_parameters(
     name: &str,
 ) -> Result<BTreeMap<String, String>, ReconcileError> {
     if !driver.has_capability(ControllerCapability::ModifyVolume) {
-        return Err("the driver does not support VolumeAttributesClasses".into());
+        return Err(ReconcileError::Unsupported(
+            "the driver does not support VolumeAttributesClasses",
+        ));
     }
     let Some(class) = read_class(client, name).await? else {
         return Err(format!("VolumeAttributesClass {name} does not exist").into());

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use csi_identity::ControllerCapability;
 use csi_proto::csi::v1::Topology;
 
+use crate::api::error::ReconcileError;
+
 /// The label that names the driver on CSIStorageCapacity objects and on PVs of local volumes.
 pub(crate) const DRIVER_NAME_LABEL: &str = "csi.storage.k8s.io/drivername";
 /// The name that the upstream external-provisioner writes into the label
@@ -53,11 +55,13 @@ impl DriverInfo {
     }
 
     /// Fails unless the driver supports CreateVolume and DeleteVolume.
-    pub(crate) fn check_creates_and_deletes(&self) -> Result<(), &'static str> {
+    pub(crate) fn check_creates_and_deletes(&self) -> Result<(), ReconcileError> {
         if self.has_capability(ControllerCapability::CreateDeleteVolume) {
             return Ok(());
         }
-        Err("the driver cannot create or delete volumes: it does not have CREATE_DELETE_VOLUME")
+        Err(ReconcileError::Unsupported(
+            "the driver cannot create or delete volumes: it does not have CREATE_DELETE_VOLUME",
+        ))
     }
 
     /// Returns the node whose volumes this process manages, or None if it manages the whole

@@ -13,16 +13,22 @@ use csi_identity::proto::csi::v1::*;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
+/// The Controller capabilities of the fake driver, which a test can change while the driver runs.
+pub(crate) struct Capabilities {
+    pub(crate) declared: Vec<ControllerCapability>,
+    pub(crate) request_count: usize,
+}
+
 /// A Controller service that passes only valid calls to `service`.
 pub(super) struct CheckedController<S> {
     service: S,
-    capabilities: Vec<ControllerCapability>,
+    capabilities: Arc<Mutex<Capabilities>>,
     /// The names and IDs of the volumes and snapshots that a running call changes.
     busy: Arc<Mutex<HashSet<String>>>,
 }
 
 impl<S> CheckedController<S> {
-    pub(super) fn new(service: S, capabilities: Vec<ControllerCapability>) -> Self {
+    pub(super) fn new(service: S, capabilities: Arc<Mutex<Capabilities>>) -> Self {
         Self { service, capabilities, busy: Arc::default() }
     }
 
@@ -35,7 +41,7 @@ impl<S> CheckedController<S> {
         has_required_fields: bool,
         call: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> Result<T, Status> {
-        if !self.capabilities.contains(&capability) {
+        if !self.capabilities.lock().declared.contains(&capability) {
             return Err(Status::unimplemented(capability.as_str_name()));
         }
         if !has_required_fields || changed.as_deref() == Some("") {
@@ -67,7 +73,9 @@ macro_rules! impl_controller {
                 &self,
                 _: Request<ControllerGetCapabilitiesRequest>,
             ) -> Result<Response<ControllerGetCapabilitiesResponse>, Status> {
-                let capabilities = self.capabilities.iter().map(|&capability| {
+                let mut state = self.capabilities.lock();
+                state.request_count += 1;
+                let capabilities = state.declared.iter().map(|&capability| {
                     let rpc = Rpc { r#type: capability.into() };
                     ControllerServiceCapability { r#type: Some(Type::Rpc(rpc)) }
                 });

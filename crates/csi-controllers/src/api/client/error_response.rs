@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::limited_body::LimitedBody;
 use crate::api::error::format_with_causes;
-use crate::api::missing_api::GroupResource;
+use crate::api::missing_api::{DiscoveryError, GroupResource};
 
 /// The HTTP status codes from which the controllers draw a conclusion, such as "the object does not
 /// exist" for 404. Only the API server can know that, so these codes are replaced by 502 if they
@@ -116,7 +116,17 @@ pub(super) async fn recognize_missing_api(
             *response.status_mut() = StatusCode::NOT_FOUND;
             resource.to_not_found_body()
         }
-        Err(error) => {
+        Err(DiscoveryError::Version(_)) => {
+            // The API server returns the same code for an APIService whose server is down.
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+            let message = format!(
+                "HTTP 404, although the API server lists {}; check for a CRD that is not \
+                 established, a leftover APIService, or a proxy or gateway that blocks this API",
+                resource.api
+            );
+            failure_status(response.status(), &message).to_string()
+        }
+        Err(DiscoveryError::Groups(error)) => {
             let message =
                 format!("HTTP 404, and discovery has failed: {}", format_with_causes(&error));
             failure_status(response.status(), &message).to_string()

@@ -138,9 +138,20 @@ pub(crate) struct WatchFailure {
     pub(crate) message: String,
     /// Whether this failure of a watch prevents the controller from working.
     pub(crate) is_blocking: bool,
+    pub(crate) cause: WatchFailureCause,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WatchFailureCause {
+    Forbidden,
+    MissingApi,
+    Other,
 }
 
 impl WatchSession {
+    /// The name under which the periodic test of the connection is monitored like a watch.
+    pub(crate) const CONNECTION: &str = "connection";
+
     pub(crate) fn new(
         server: Arc<ApiServer>,
         intervals: WatchIntervals,
@@ -201,7 +212,7 @@ impl WatchSession {
     /// The metric `csi_controller_watch_failing_seconds` shows failed tests with the label
     /// `resource="connection"`.
     pub(crate) async fn keep_checking_connection(&self) -> Infallible {
-        let connection_health = self.register_watch("connection", true);
+        let connection_health = self.register_watch(Self::CONNECTION, true);
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
         let mut check_number = 0;
         loop {
@@ -407,7 +418,12 @@ impl WatchHealth {
         let old = state.failure.take();
         let is_new = old.as_ref().is_none_or(|old| old.message != message);
         let since = old.filter(|old| old.is_blocking == is_blocking).map_or(start, |old| old.since);
-        state.failure = Some(WatchFailure { since, message, is_blocking });
+        let cause = match error {
+            ReconcileError::Forbidden(_) => WatchFailureCause::Forbidden,
+            ReconcileError::MissingApi(_) => WatchFailureCause::MissingApi,
+            _ => WatchFailureCause::Other,
+        };
+        state.failure = Some(WatchFailure { since, message, is_blocking, cause });
         is_new
     }
 

@@ -30,9 +30,6 @@ pub(super) async fn why_volume_cannot_grow(
     size: &Quantity,
 ) -> Result<Option<String>, ReconcileError> {
     let ControllerContext { client, driver, .. } = context;
-    if !has_node_expansion(context).await? {
-        return Ok(Some("the driver cannot expand volumes".to_owned()));
-    }
     let Some(node) = driver.local_node() else { return Ok(None) };
     if !driver.has_capability(ControllerCapability::GetCapacity) {
         return Ok(None);
@@ -80,7 +77,9 @@ async fn free_bytes_of_class(
 }
 
 /// Calls NodeGetCapabilities, and returns whether the driver supports NodeExpandVolume.
-async fn has_node_expansion(context: &ControllerContext) -> Result<bool, ReconcileError> {
+pub(super) async fn has_node_expansion(
+    context: &ControllerContext,
+) -> Result<bool, ReconcileError> {
     let driver_client = &context.driver_client;
     let request = NodeGetCapabilitiesRequest {};
     let response = driver_client.call(driver_client.node().node_get_capabilities(request)).await?;

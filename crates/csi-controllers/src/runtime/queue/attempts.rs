@@ -215,6 +215,7 @@ impl RetryState {
             | ReconcileError::Driver(..)
             | ReconcileError::DriverUnreachable(_)
             | ReconcileError::CallNotSent
+            | ReconcileError::Unsupported(_)
             | ReconcileError::Failed(_) => self.increase_backoff(error, backoff),
         }
     }
