@@ -69,8 +69,11 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
     with new_claims():
         # Helm 3 shows the messages of a post-renderer only after an error.
         assert stays in user.follow("helm upgrade") or helm == 3
+        assert "switched" in user.follow("check-switch").splitlines()
+        leases = api("/apis/coordination.k8s.io/v1/namespaces/storage/leases")["items"]
+        assert len(leases) == 4 * has_leases
+        assert all("csi-identity/renewed-by" in lease["metadata"].get("annotations", {}) for lease in leases)
         expect_controllers(True, "switched")
-        assert len(api("/apis/coordination.k8s.io/v1/namespaces/storage/leases")["items"]) == 4 * has_leases
         assert roles() > old_roles
         log = "".join(kubectl(f"logs --namespace=storage deployment/controller {name}") for name in SIDECARS)
         # Group snapshots are optional, and the chart does not allow them.

@@ -1,5 +1,6 @@
 """The verdicts of deploy/check-switch, with a scripted kubectl. cluster/test_switch.py runs it on a real cluster."""
 
+import json
 import os
 import subprocess
 
@@ -15,6 +16,8 @@ printf '%s|' "$@" >>calls
 case "$*" in
 $FAILING) exit "$CODE" ;;
 "get pods"*) echo "$PODS" ;;
+*CSI_IDENTITY_REPLACES*) echo "$SIDECARS" ;;
+status*json) if [ -e asked ]; then echo "${LATER:-$REPORT}"; else echo "$REPORT"; fi; touch asked ;;
 *default-container*) echo "$CONTAINER" ;;
 *containers*"${CONTAINER:-[0]}"*volumeMounts*volumeDevices*) echo "$MOUNTS"; echo "$DEVICES" ;;
 *'"data")].persistentVolumeClaim'*) echo "$PVC" ;;
@@ -90,6 +93,39 @@ def test_only_a_problem_of_the_volumes_driver_fails_the_check(check, volume):
 def test_a_path_on_no_csi_volume_gives_no_verdict_and_is_not_written(check, case):
     errors, calls = check(2, **case)
     assert "on no CSI volume" in errors and "exec|" not in calls
+
+
+def leaders(**holders):
+    entries = [{"controller": name, "lease": f"storage/{name}", "holder": holder} for name, holder in holders.items()]
+    return json.dumps({"drivers": [{"leaders": entries}]}, indent=2)
+
+
+def sidecar(name, flag="--leader-election", variable="CSI_IDENTITY_REPLACES"):
+    return f'{variable} ["/csi-{name}"]["--v=2","{flag}"]\n'
+
+
+@pytest.mark.parametrize("holder", ["disk-a1-old", None])
+def test_the_verdict_waits_until_our_controllers_lead(check, holder):
+    sidecars = sidecar("provisioner") + sidecar("attacher", "-leader-election=true")
+    before = leaders(provisioner="new_0123abcd", attacher=holder)
+    errors, _ = check(1, "--timeout=1s", SIDECARS=sidecars, REPORT=before)
+    assert "our attacher does not lead" in errors
+
+
+def test_a_lease_that_changes_hands_during_the_check_is_accepted(check):
+    reports = {"REPORT": leaders(resizer="old"), "LATER": leaders(resizer="new_0123abcd")}
+    _, calls = check(0, SIDECARS=sidecar("resizer"), **reports)
+    assert calls.count("--output=json|") == 2
+
+
+def test_a_kept_sidecar_and_a_sidecar_without_leader_election_need_no_lease(check):
+    sidecars = sidecar("provisioner", variable="") + sidecar("attacher", "--leader-election=false")
+    sidecars += sidecar("resizer", "--leader-election-namespace=a")
+    check(0, SIDECARS=sidecars, REPORT=leaders(provisioner="upstream"))
+
+
+def test_unreadable_leases_give_no_verdict(check):
+    check(2, SIDECARS=sidecar("attacher"), REPORT='{"drivers": [{"leaders": null}]}')
 
 
 def test_a_raw_block_volume_can_be_read(check):
