@@ -267,4 +267,4 @@ def test_the_ci_job_of_the_guide_writes_a_report(ours, driver, render, folder):
     subprocess.run(["bash", "-ec", 'sudo() { "$@"; }\n' + step], cwd=folder, check=True)
     names = [case.attrib["name"].split()[0] for case in xml.parse(folder / "report.xml").iter("testcase")]
     assert {"CSI-ID-001", "CSI-ID-243", "CSI-ID-350"} <= set(names) and "CSI-ID-204" not in names
-    assert (folder / "driver.log").stat().st_size > 0
+    assert ".log" not in job

@@ -156,7 +156,17 @@ def test_a_finding_has_the_log_and_what_is_left_but_no_secret(ours, programs, fo
     assert blamed == ["Controller CREATE_DELETE_VOLUME"]
     assert rule(report, 200)["log"][-1].startswith("a script has failed: sh: ***")
     log = Path(report["log"])
-    assert "exit status" in log.read_text() and log.stat().st_mode & 0o077 == 0
+    assert "sh: ***: 1" in log.read_text() and log.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(("password", "findings"), [("tr0ub4dor&3", ["CSI-ID-215"]), ("admin", []), ("creating", [])])
+def test_a_logged_password_is_found_unless_it_is_a_word_and_no_log_keeps_it(ours, programs, folder, password, findings):
+    (folder / "secrets.env").write_text(f"username=csi-admin-1\npassword={password}\n")
+    flags = ["--only=CSI-ID-215", f"--secrets={folder}/secrets.env", f"--log={folder}/driver.log", *QUICK]
+    _, _, failed = verify(ours, faulty(programs, folder, "logs-login"), *flags)
+    log = (folder / "driver.log").read_text()
+    assert list(failed) == findings
+    assert "with the password ***" in log and password not in log
 
 
 @pytest.mark.needs("bindfs --version")

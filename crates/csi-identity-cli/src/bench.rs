@@ -34,7 +34,7 @@ Exit codes:
   2  no connection")]
 pub(crate) struct BenchCommand {
     /// Call the driver on this socket, such as unix:///run/csi/csi.sock
-    #[arg(short, long, env = "CSI_ENDPOINT")]
+    #[arg(short, long, env = "CSI_ENDPOINT", value_parser = Endpoint::parse_for_client)]
     endpoint: Endpoint,
     /// Choose the RPC to call
     #[arg(long, value_enum, default_value = "all")]

@@ -34,8 +34,9 @@ use deserializers::{
     deserialize_with_variables,
 };
 pub(crate) use file::ConfigFile;
-pub(crate) use reload::{ConfigWatcher, FileVersion};
+pub(crate) use reload::{ConfigWatcher, DEFAULT_FILE_NAME, FileVersion};
 use variables::Expanded;
+pub(crate) use variables::without_environment;
 
 /// Check a configuration file, or show an example
 #[derive(Debug, clap::Args)]
@@ -70,7 +71,7 @@ impl ConfigCommand {
 
 /// Validates a configuration file and the CA files that it names, for `csi-identity config check`.
 fn validate_file(path: &Path, out: &mut dyn Write) -> anyhow::Result<()> {
-    let settings = FileVersion::read(path).file?.settings;
+    let settings = ConfigFile::read(path)?.settings;
     for NamedCheck { check, .. } in &settings.checks {
         for ca_file in check.clone().ca_files() {
             if ca_file.exists() {

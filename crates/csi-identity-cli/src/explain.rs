@@ -28,7 +28,7 @@ pub(crate) struct ExplainCommand {
     #[arg(value_parser = parse_rule, conflicts_with_all = ["role", "one_socket", "timeout"])]
     rule: Option<&'static Rule>,
     /// Call the driver on this socket, such as unix:///run/csi/csi.sock
-    #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present = "rule")]
+    #[arg(short, long, env = "CSI_ENDPOINT", required_unless_present = "rule", value_parser = Endpoint::parse_for_client)]
     endpoint: Option<Endpoint>,
     /// Call this role's services [default: only Identity]
     #[arg(long, value_enum, conflicts_with = "one_socket")]
@@ -90,7 +90,13 @@ impl ExplainCommand {
         let has_failure = callers.iter().flatten().any(|caller| {
             caller.name != "csc" && !matches!(caller.outcome, Outcome::Works | Outcome::NotNeeded)
         });
-        Ok(if has_failure || end.is_some() { ExitCode::from(1) } else { ExitCode::SUCCESS })
+        if has_failure || end.is_some() {
+            return Ok(ExitCode::from(1));
+        }
+        if let Some(reason) = role::missing_service(self.role, &observation) {
+            bail!(reason);
+        }
+        Ok(ExitCode::SUCCESS)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::output::{OutputFormat, printable, write_json};
 #[derive(Debug, clap::Args)]
 pub(crate) struct QueryFlags {
     /// Call the driver on this socket, such as unix:///run/csi/csi.sock
-    #[arg(short, long, env = "CSI_ENDPOINT")]
+    #[arg(short, long, env = "CSI_ENDPOINT", value_parser = Endpoint::parse_for_client)]
     pub(crate) endpoint: Endpoint,
     /// Wait at most this long for a response
     #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "DURATION")]

@@ -1,7 +1,7 @@
 //! Defines `--role` of `verify` and `explain`, and the line about the services that they leave out.
 
 use clap::ValueEnum;
-use csi_testkit::Role;
+use csi_testkit::{Observation, Role};
 
 /// The values of `--role`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -19,6 +19,17 @@ pub(crate) fn resolve(flag: Option<RoleArg>, has_whole_driver: bool) -> Role {
         None if has_whole_driver => Role::Both,
         None => Role::Unknown,
     }
+}
+
+/// Returns why a command could not do its work if the socket lacks the service that `--role` names.
+pub(crate) fn missing_service(flag: Option<RoleArg>, observation: &Observation) -> Option<String> {
+    let socket = &observation.plugin;
+    let (service, is_served) = match flag? {
+        RoleArg::Node => ("Node", socket.node.is_served().max(socket.node_info.is_served())),
+        RoleArg::Controller => ("Controller", socket.controller.is_served()),
+    };
+    (is_served == Some(false))
+        .then(|| format!("the socket has no {service} service, which --role expects"))
 }
 
 /// Returns the last line of a report, which names the services that were not called with this role,

@@ -14,7 +14,7 @@ use csi_identity::{Check, decode_text, printable, read_text};
 use csi_manifests::sidecars::{Job, Version};
 use csi_manifests::switch::{self, Config, Documents, Options, kube_version, sidecar_version};
 
-use crate::config::{ConfigFile, FileVersion};
+use crate::config::{ConfigFile, without_environment};
 use crate::manifest_files::read_manifest_files;
 use crate::sidecars::agent_argument_validator;
 
@@ -119,18 +119,27 @@ impl SwitchCommand {
 }
 
 /// Reads the configuration file and the CA certificate files in its directory, which together
-/// become the content of a ConfigMap. A CA file with an absolute path is not read, and gets an
-/// entry in `warnings`.
+/// become the content of a ConfigMap. A CA file with an absolute path or a variable is not read,
+/// and gets an entry in `warnings`.
 fn read_config_with_ca_files(path: &Path, warnings: &mut Vec<String>) -> anyhow::Result<Config> {
-    let ConfigFile { mut settings, bytes, .. } = FileVersion::read(path).file?;
+    let (file, variables) = without_environment(|| ConfigFile::read(path));
+    let ConfigFile { mut settings, bytes, .. } = file?;
     let mut config = Config::default();
+    config.variables = variables;
     config.path = Some(path.display().to_string());
     config.publishes_identity = settings.publish_identity;
     config.removes_taint = settings.startup_taint.is_some();
     config.files.insert("config.yaml".to_owned(), decode_text(&bytes)?);
     for file in settings.ca_files() {
         let ca_path = file.display();
-        if file.is_absolute() && config.files["config.yaml"].contains(&ca_path.to_string()) {
+        let has_variable = file.to_string_lossy().contains("${");
+        let is_written_absolute =
+            file.is_absolute() && config.files["config.yaml"].contains(&ca_path.to_string());
+        if is_written_absolute || has_variable {
+            let ca_path = match file.strip_prefix(path.parent().unwrap_or(path)) {
+                Ok(as_written) if !is_written_absolute => as_written.display(),
+                _ => ca_path,
+            };
             warnings
                 .push(format!("warning: the image or a mount must provide the ca_file {ca_path}"));
             continue;

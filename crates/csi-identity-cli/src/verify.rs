@@ -10,7 +10,7 @@
 //! preliminary report to the output files and starts to delete the test volumes. A second signal
 //! stops waiting for that deletion.
 //!
-//! Secrets from the user's files are hidden in the errors and findings that the run reports.
+//! Secrets from the user's files are hidden in the errors, the findings and the driver's log.
 
 pub(crate) mod manifests;
 mod reports;
@@ -29,7 +29,6 @@ use csi_testkit::verify::manifests::{self as manifest_rules, Manifests};
 use csi_testkit::verify::volumes::{self as volume_rules, Run};
 use csi_testkit::verify::{Incomplete, Notes, Problem, Profile, Verdict, end_finding};
 use csi_testkit::{DriverLog, Launch, Observation, ObserveOptions, Report, Role, observe_role};
-use tokio::net::UnixStream;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::reports::{ReportFormat, ReportOutput, ReportWriter, VerifyResults};
@@ -58,13 +57,13 @@ Examples:
   helm template ./chart | csi-identity verify --manifests -")]
 pub(crate) struct VerifyCommand {
     /// Call the driver at this socket, such as unix:///run/csi/csi.sock
-    #[arg(short, long, env = "CSI_ENDPOINT")]
+    #[arg(short, long, env = "CSI_ENDPOINT", value_parser = Endpoint::parse_for_client)]
     endpoint: Option<Endpoint>,
     /// Call this role's services [default: only Identity; all with --command or --volumes]
     #[arg(long, value_enum, conflicts_with_all = ["controller_endpoint", "one_socket", "volumes", "list"])]
     role: Option<RoleArg>,
     /// Call the Controller service only at this socket, which --command gets in CSI_CONTROLLER_ENDPOINT
-    #[arg(long, value_name = "ENDPOINT")]
+    #[arg(long, value_name = "ENDPOINT", value_parser = Endpoint::parse_for_client)]
     controller_endpoint: Option<Endpoint>,
     /// Call both roles' services, if this one socket serves the whole driver
     #[arg(long, conflicts_with = "controller_endpoint")]
@@ -272,6 +271,9 @@ impl VerifyCommand {
             None => None,
         };
         if let Some(options) = &mut volumes {
+            if let Some(log) = &launch.log {
+                options.classes.hide_secrets_in(log)?;
+            }
             options.command = self.command.clone();
             options.controller = self.controller_endpoint.clone();
             options.launch = launch.clone();
@@ -347,6 +349,7 @@ impl VerifyCommand {
             report.rules.rows.dedup_by_key(|row| row.rule.id);
             report.notes.add(basic.notes.findings.clone());
             report.notes.gaps.extend(basic.notes.gaps.clone());
+            report.notes.incomplete = report.notes.incomplete.or(basic.notes.incomplete.clone());
             report.rules.strict = self.strict;
             report.rules.took += basic.report.took;
             VerifyResults::WithVolumes(report)
@@ -386,9 +389,7 @@ impl VerifyCommand {
         {
             let start = Instant::now();
             for socket in [endpoint].into_iter().chain(&self.controller_endpoint) {
-                while UnixStream::connect(socket.path()).await.is_err()
-                    && start.elapsed() < start_timeout
-                {
+                while socket.connect().await.is_err() && start.elapsed() < start_timeout {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }
@@ -457,21 +458,11 @@ impl VerifyCommand {
         }
         if let Some(observation) = observation {
             basic.notes.uncalled = role::uncalled_services(self.role()).map(str::to_owned);
-            basic.notes.incomplete = self.missing_service(observation).map(Incomplete::NotChecked);
+            basic.notes.incomplete = role::missing_service(self.role, observation)
+                .or_else(|| self.selection.untested_rule(&basic.report))
+                .map(Incomplete::NotChecked);
         }
         Ok(())
-    }
-
-    /// Returns the reason why the run is incomplete if the socket lacks the service that `--role`
-    /// has requested.
-    fn missing_service(&self, observation: &Observation) -> Option<String> {
-        let socket = &observation.plugin;
-        let (service, is_served) = match self.role? {
-            RoleArg::Node => ("Node", socket.node.is_served().max(socket.node_info.is_served())),
-            RoleArg::Controller => ("Controller", socket.controller.is_served()),
-        };
-        (is_served == Some(false))
-            .then(|| format!("the socket has no {service} service, which --role expects"))
     }
 }
 

@@ -332,7 +332,8 @@ fn verify_command_reports_a_declared_but_missing_service_if_told_that_the_driver
         let verify = format!("verify {options} --only CSI-ID-010,CSI-ID-040 --command");
         CliProcess::start_with(&verify, |command| command.arg(&driver)).wait()
     };
-    verify("").assert_exit(0, &["--one-socket"]);
+    let output = verify("");
+    assert!(output.code == 2 && output.stdout.contains("needs --one-socket"), "{output:#?}");
     verify("--one-socket").assert_exit(1, &["CONTROLLER_SERVICE is declared"]);
 }
 

@@ -35,10 +35,30 @@ fn the_example_config_is_valid_and_shows_every_key() {
 }
 
 #[test]
-fn config_check_rejects_a_file_without_keys_because_no_sidecar_would_become_ready() {
+fn each_command_rejects_a_file_without_keys() {
+    let node = TestNode::new();
+    let (file, socket) = (node.path("empty.yaml"), node.socket());
     for config in ["", "{}", "# checks: []"] {
-        check_config(config).assert_exit(2, &["FILE is empty", "`checks: []`"]);
+        fs::write(&file, config).unwrap();
+        for command in [
+            "config check".to_owned(),
+            format!("agent -e {socket} --http-endpoint 127.0.0.1:0 --config"),
+            format!("serve -e {socket} --name a.io --vendor-version 1 --config"),
+        ] {
+            run_cli(&format!("{command} {file}")).assert_exit(2, &["is empty", "`checks: []`"]);
+        }
     }
+}
+
+#[test]
+fn an_agent_whose_file_was_never_valid_does_not_claim_to_keep_settings() {
+    let node = TestNode::new();
+    let file = node.path("empty.yaml");
+    fs::write(&file, "").unwrap();
+    let args = format!("agent -e {} --http-endpoint 127.0.0.1:PORT", node.socket());
+    let agent = CliProcess::start_with(&args, |command| command.env("CSI_IDENTITY_CONFIG", &file));
+    wait_for(|| agent.stderr().contains("invalid configuration"));
+    assert!(agent.stderr().contains("not ready until the file is valid"), "{}", agent.stderr());
 }
 
 #[test]

@@ -174,6 +174,43 @@ fn switch_command_names_a_ca_file_that_is_too_large_for_a_config_map() {
         .assert_exit(2, &["ca.crt", "at most 1 MiB"]);
 }
 
+/// Runs `switch --config` with these checks, in a shell that has the variable `NAS`.
+fn switch_with_checks(checks: &str, container_fields: &str) -> CliOutput {
+    let directory = temp_dir();
+    fs::write(directory.path().join("config.yaml"), format!("checks: [{checks}]")).unwrap();
+    let pod =
+        pod_with("").replace("name: a, image", &format!("{container_fields} name: side, image"));
+    fs::write(directory.path().join("pod.yaml"), pod).unwrap();
+    let args = format!("{SWITCH} --config=config.yaml pod.yaml");
+    CliProcess::start_with(&args, |command| command.current_dir(&directory).env("NAS", "nas"))
+        .wait()
+}
+
+#[test]
+fn switch_command_looks_for_the_variables_of_the_configuration_in_the_containers() {
+    let check = "{name: a, tcp: '${NAS}:2222'}";
+    switch_with_checks(check, "").assert_exit(2, &["variable NAS", "container side"]);
+    let output = switch_with_checks(check, "envFrom: [{secretRef: {name: a}}],");
+    let note = "Needs action:\n  Pod/a\n    check that side gets the variable NAS from envFrom";
+    assert!(output.code == 0 && output.stderr.contains(note), "{output:#?}");
+    let env = "env: [{name: X, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}],";
+    for target in [
+        "tcp: '${X}:2222'",
+        "tcp: 'nas:$(X)'",
+        "tcp: '${X}'",
+        "tcp: '[${X}]:${X}'",
+        "http: '${X}/health'",
+        "http: {url: '${X}://a', ca_file: '${X}/ca.crt'}",
+        "grpc: '${X}'",
+        "path: '/data/${HOSTNAME}'",
+    ] {
+        switch_with_checks(&format!("{{name: a, {target}}}"), env).assert_exit(0, &[]);
+    }
+    for target in ["tcp: '${X}:0'", "http: 'htp://${X}'", "tcp: '${X:1'"] {
+        switch_with_checks(&format!("{{name: a, {target}}}"), env).assert_exit(2, &["config.yaml"]);
+    }
+}
+
 /// Returns a pod that `switch` rewrites. The further lines start in line 5.
 fn pod_with(lines: &str) -> String {
     let spec = "spec: {containers: [{name: a, image: 'csi-attacher:v4.13.1'}]}";

@@ -83,7 +83,10 @@ fn without_a_role_only_identity_is_called_and_each_report_names_the_flag_for_the
         assert_eq!(outcome(&explanation, name), "not tested");
     }
     assert_eq!(outcome(&explanation, "livenessprobe"), "works");
-    assert_eq!(run("verify --only CSI-ID-080").code, 2);
+    for rules in ["080", "010,080"] {
+        let output = run(&format!("verify --only {rules}"));
+        assert!(output.code == 2 && output.stdout.contains("needs --role node"), "{output:#?}");
+    }
     assert_eq!(driver.fatal_calls(), [""; 0]);
 }
 
@@ -167,6 +170,7 @@ fn a_role_whose_service_is_missing_does_not_pass() {
     }
     let output = run("verify --role node");
     assert!(output.code == 2 && output.stdout.contains("no Node service"), "{output:#?}");
+    run("explain --role node").assert_exit(2, &["no Node service"]);
 }
 
 #[test]

@@ -23,6 +23,27 @@ fn the_driver_socket_has_mode_0600_unless_the_socket_mode_flag_is_given() {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn each_client_command_reaches_a_socket_by_a_long_or_relative_path() {
+    let node = TestNode::new();
+    let _driver = node.start_driver();
+    let directory = node.path(&"d".repeat(110));
+    fs::create_dir(&directory).unwrap();
+    fs::hard_link(node.socket(), format!("{directory}/csi.sock")).unwrap();
+    let bench = "bench --duration 50ms --warmup 0s";
+    for command in ["info", "capabilities", "probe --wait", "explain", "verify", bench] {
+        for path in [&format!("unix://{directory}/csi.sock"), "csi.sock"] {
+            let args = format!("{command} -e {path}");
+            let process = CliProcess::start_with(&args, |command| command.current_dir(&directory));
+            process.wait().assert_exit(0, &[]);
+        }
+    }
+    let missing = format!("{directory}/missing.sock");
+    run_cli(&format!("info -e {missing}")).assert_exit(2, &[&missing]);
+    start_serve(&missing).wait().assert_exit(2, &["at most 107 bytes"]);
+}
+
 #[test]
 fn serve_command_replaces_the_stale_socket_of_a_killed_driver() {
     let node = TestNode::new();

@@ -130,12 +130,11 @@
 //! re-exports `kube`.
 //!
 //! Before 1.0, this crate moves to a new major version of these crates only in a new minor version,
-//! such as 0.3. A change from tonic 0.14 to 0.15 is a major version in this sense. The [upgrade
-//! page] lists each such move. Write `csi_identity::tonic` instead of adding your own dependency,
+//! such as 0.3. A change from tonic 0.14 to 0.15 is a major version in this sense. The [changelog]
+//! announces each such move. Write `csi_identity::tonic` instead of adding your own dependency,
 //! and your driver always uses the same version as this crate.
 //!
 //! [changelog]: https://github.com/csi-identity/csi-identity/blob/main/CHANGELOG.md
-//! [upgrade page]: https://github.com/csi-identity/csi-identity/blob/main/docs/guides/upgrade.md
 
 mod agent;
 mod backoff;

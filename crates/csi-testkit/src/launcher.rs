@@ -1,7 +1,6 @@
 //! Starts the driver from the shell command in `--command`.
 
 use std::os::unix::fs::FileTypeExt;
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -123,7 +122,7 @@ impl Launcher {
 
 /// Whether a connection to the socket fails, which means that no server listens there.
 pub(crate) fn has_no_server(socket: &Endpoint) -> bool {
-    UnixStream::connect(socket.path()).is_err()
+    socket.connect_blocking().is_err()
 }
 
 /// Returns a command that runs `script` with `/bin/sh`, inside the `wrapper` command.

@@ -292,7 +292,7 @@ impl ChannelState {
         let authority = self.options.authority;
         let to_connect_error =
             |error: io::Error| ConnectError::from_io_error(&self.endpoint, &error);
-        let stream = connect_to_socket(self.endpoint.path()).await.map_err(to_connect_error)?;
+        let stream = connect_to_socket(&self.endpoint).await.map_err(to_connect_error)?;
         let socket = stream.as_fd().try_clone_to_owned().map_err(to_connect_error)?;
         let stream = match authority {
             Authority::Localhost => Either::Left(stream),
@@ -329,9 +329,9 @@ impl ChannelState {
 }
 
 /// Connects to a Unix socket, and waits while the server's queue of new connections is full.
-async fn connect_to_socket(path: &Path) -> io::Result<UnixStream> {
+async fn connect_to_socket(endpoint: &Endpoint) -> io::Result<UnixStream> {
     loop {
-        match UnixStream::connect(path).await {
+        match endpoint.connect().await {
             // Linux offers no event for free space in the queue.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 sleep(FULL_QUEUE_RETRY_DELAY).await;

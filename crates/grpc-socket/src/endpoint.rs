@@ -1,8 +1,12 @@
 //! Addresses of Unix sockets.
 
-use std::fmt;
+use std::os::fd::OwnedFd;
+use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::{fmt, io};
+
+use tokio::net::UnixStream;
 
 /// The maximum length of a Unix socket's path, in bytes. `sun_path` has 108 bytes on Linux and 104
 /// bytes on macOS, including the final NUL.
@@ -10,8 +14,8 @@ pub(crate) const MAX_PATH_LEN: usize = if cfg!(target_os = "linux") { 107 } else
 
 /// The address of a Unix socket, such as `unix:///run/csi/csi.sock`.
 ///
-/// `unix:///path`, `unix:/path` and `/path` mean the same. The path is always absolute, valid UTF-8
-/// and short enough for the kernel.
+/// `unix:///path`, `unix:/path` and `/path` mean the same. The path is absolute, valid UTF-8 and
+/// short enough for the kernel.
 ///
 /// ```
 /// use grpc_socket::Endpoint;
@@ -45,7 +49,48 @@ impl Endpoint {
         if path.to_str().is_none() {
             return invalid(&value, "valid UTF-8");
         }
-        Self::validate_path(&value, &value)
+        Self::validate_path(&value, &value, MAX_PATH_LEN)
+    }
+
+    /// Parses the endpoint that a user gives to a client. Unlike [`str::parse`], this accepts a
+    /// relative path, and on Linux a path that is too long to bind, such as a pod's socket as its
+    /// node sees it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is no path of a socket.
+    #[doc(hidden)]
+    pub fn parse_for_client(value: &str) -> Result<Self, InvalidEndpoint> {
+        let max_len = if cfg!(target_os = "linux") { usize::MAX } else { MAX_PATH_LEN };
+        if !value.contains(':')
+            && let Ok(path) = std::path::absolute(value)
+            && let Some(path) = path.to_str()
+        {
+            return Self::validate_path(value, path, max_len);
+        }
+        Self::validate_path(value, without_scheme(value)?, max_len)
+    }
+
+    /// Opens a plain connection to the socket.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the system call.
+    #[doc(hidden)]
+    pub async fn connect(&self) -> io::Result<UnixStream> {
+        let (path, _open_file) = self.short_path()?;
+        UnixStream::connect(path).await
+    }
+
+    /// Does the same as [`Self::connect`] outside of an async runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the system call.
+    #[doc(hidden)]
+    pub fn connect_blocking(&self) -> io::Result<net::UnixStream> {
+        let (path, _open_file) = self.short_path()?;
+        net::UnixStream::connect(path)
     }
 
     /// Returns the path of the socket, which is always valid UTF-8.
@@ -58,9 +103,23 @@ impl Endpoint {
         self.0.parent().unwrap_or(Path::new("/"))
     }
 
+    /// Returns a path to the socket that `connect` accepts. The path is valid while the returned file
+    /// is open.
+    fn short_path(&self) -> io::Result<(PathBuf, Option<OwnedFd>)> {
+        #[cfg(target_os = "linux")]
+        if self.0.as_os_str().len() > MAX_PATH_LEN {
+            use rustix::fs::{Mode, OFlags};
+            use std::os::fd::AsRawFd;
+
+            let file = rustix::fs::open(&self.0, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+            return Ok((format!("/proc/self/fd/{}", file.as_raw_fd()).into(), Some(file)));
+        }
+        Ok((self.0.clone(), None))
+    }
+
     /// Validates a socket path, and creates its endpoint. `value` is the user's whole input, which
     /// errors quote.
-    fn validate_path(value: &str, path: &str) -> Result<Self, InvalidEndpoint> {
+    fn validate_path(value: &str, path: &str, max_len: usize) -> Result<Self, InvalidEndpoint> {
         if !path.starts_with('/') {
             return invalid(value, "an absolute path, such as unix:///run/csi/csi.sock");
         }
@@ -73,8 +132,8 @@ impl Endpoint {
         // Collecting the components removes repeated slashes.
         let path: PathBuf = Path::new(path).components().collect();
         let len = path.as_os_str().len();
-        if len > MAX_PATH_LEN {
-            let expected = format!("a path of at most {MAX_PATH_LEN} bytes, got {len}");
+        if len > max_len {
+            let expected = format!("a path of at most {max_len} bytes, got {len}");
             return invalid(value, &expected);
         }
         Ok(Self(path))
@@ -85,26 +144,30 @@ impl FromStr for Endpoint {
     type Err = InvalidEndpoint;
 
     fn from_str(value: &str) -> Result<Self, InvalidEndpoint> {
-        let Some(rest) = value.strip_prefix("unix:") else {
-            if value.contains(':') && !value.starts_with('/') {
-                return invalid(value, "a Unix socket, such as unix:///run/csi/csi.sock");
-            }
-            return Self::validate_path(value, value);
-        };
-        match rest.strip_prefix("//") {
-            // In `unix://run/csi.sock`, `run` is the name of a host.
-            Some(path) if !path.starts_with('/') && !path.is_empty() => {
-                invalid(value, &format!("three slashes, as in unix:///{path}"))
-            }
-            Some(path) => Self::validate_path(value, path),
-            None => Self::validate_path(value, rest),
-        }
+        Self::validate_path(value, without_scheme(value)?, MAX_PATH_LEN)
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "unix://{}", self.0.display())
+    }
+}
+
+/// Returns the path in an endpoint that may start with `unix:`.
+fn without_scheme(value: &str) -> Result<&str, InvalidEndpoint> {
+    let Some(rest) = value.strip_prefix("unix:") else {
+        if value.contains(':') && !value.starts_with('/') {
+            return invalid(value, "a Unix socket, such as unix:///run/csi/csi.sock");
+        }
+        return Ok(value);
+    };
+    match rest.strip_prefix("//") {
+        // In `unix://run/csi.sock`, `run` is the name of a host.
+        Some(path) if !path.starts_with('/') && !path.is_empty() => {
+            invalid(value, &format!("three slashes, as in unix:///{path}"))
+        }
+        path => Ok(path.unwrap_or(rest)),
     }
 }
 

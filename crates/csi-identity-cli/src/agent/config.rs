@@ -12,11 +12,10 @@ use std::path::{Path, PathBuf};
 
 use csi_identity::{Check, Checks, OnFailure};
 
-use crate::config::{ConfigFile, ConfigWatcher, FileVersion, Settings};
+use crate::config::{ConfigFile, ConfigWatcher, DEFAULT_FILE_NAME, FileVersion, Settings};
 
 const CONFIG_PATH_VARIABLE: &str = "CSI_IDENTITY_CONFIG";
 const DEFAULT_DIRECTORY: &str = "/etc/csi-identity";
-const DEFAULT_FILE_NAME: &str = "config.yaml";
 
 /// The top-level keys of the configuration file that `csi-identity agent` uses. The other keys
 /// affect only `csi-identity serve`.
@@ -35,7 +34,6 @@ pub(super) struct AgentConfig {
 pub(super) struct WatchedConfig {
     path: PathBuf,
     is_optional: bool,
-    has_been_valid: bool,
     checks: Checks,
     pub(super) watcher: ConfigWatcher,
 }
@@ -84,8 +82,7 @@ impl AgentConfig {
             tracing::info!(file = %name, checks = file.checks().count(), "configuration loaded");
         }
         let checks = agent.checks();
-        let mut config =
-            WatchedConfig { path, is_optional, has_been_valid: false, checks, watcher };
+        let mut config = WatchedConfig { path, is_optional, checks, watcher };
         config.apply(version);
         Ok(config)
     }
@@ -97,7 +94,7 @@ impl WatchedConfig {
     pub(super) async fn next_settings(&mut self) -> Settings {
         loop {
             let version = self.watcher.next_version().await;
-            let keeps_settings = self.has_been_valid && version.file.is_err();
+            let keeps_settings = self.watcher.has_been_valid() && version.file.is_err();
             let settings = version.settings();
             self.apply(version);
             if !keeps_settings {
@@ -110,15 +107,14 @@ impl WatchedConfig {
     /// in the driver's health status.
     fn apply(&mut self, version: FileVersion) {
         let name = self.path.display();
-        if self.is_optional && !self.has_been_valid && version.is_missing() {
+        if self.is_optional && !self.watcher.has_been_valid() && version.is_missing() {
             tracing::warn!("{name} does not exist; no checks run until that file exists");
             self.checks.replace([]);
             return self.watcher.record_result(Ok(()));
         }
         if let Ok(file) = &version.file {
-            self.has_been_valid = true;
             apply_checks(file, &self.checks);
-        } else if !self.has_been_valid {
+        } else if !self.watcher.has_been_valid() {
             // The reason is published in the CSINode, so it must not quote the file.
             let reason = format!("{name} has not been valid since the start; see the log");
             let check =
@@ -156,7 +152,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn at_the_default_path_only_a_file_that_exists_keeps_the_agent_from_being_ready() {
+    async fn at_the_default_path_only_an_invalid_or_misnamed_file_keeps_the_agent_from_being_ready()
+    {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(DEFAULT_FILE_NAME);
         let endpoint = Endpoint::from_path("/nonexistent/csi.sock").unwrap();
@@ -176,6 +173,9 @@ mod tests {
             fs::remove_file(&path).unwrap();
             assert!(!config.next_settings().await.gate_on_readiness);
             wait_for_readiness(true).await;
+            fs::write(directory.path().join("config.yml"), "checks: []").unwrap();
+            config.next_settings().await;
+            wait_for_readiness(false).await;
         };
         tokio::select! {
             result = agent.run_until(pending()) => panic!("{result:?}"),

@@ -224,7 +224,8 @@ impl CheckTarget for String {
     }
 
     fn into_check(self) -> anyhow::Result<Check> {
-        network_check(&Expanded::bracketed(&self)?, Check::tcp)
+        let address = Expanded::address(&self, |text| network_check(text, Check::tcp).is_ok())?;
+        network_check(&address, Check::tcp)
     }
 }
 
@@ -234,7 +235,7 @@ impl CheckTarget for Http {
     }
 
     fn into_check(self) -> anyhow::Result<Check> {
-        let url = Expanded::bracketed(&self.url)?;
+        let url = Expanded::address(&self.url, |text| network_check(text, Check::http).is_ok())?;
         let mut check = network_check(&url, Check::http)?;
         if let Some(status) = self.status {
             ensure!(
@@ -299,7 +300,8 @@ impl CheckTarget for Grpc {
     }
 
     fn into_check(self) -> anyhow::Result<Check> {
-        let text = Expanded::bracketed(&self.endpoint)?;
+        let text =
+            Expanded::address(&self.endpoint, |text| text.secret().parse::<Endpoint>().is_ok())?;
         let endpoint = match text.secret().parse::<Endpoint>() {
             Err(_) if text.has_variables() => {
                 bail!(

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use csi_identity::{Check, decode_text, read_limited};
 use csi_manifests::yaml::{self, YamlError};
 use serde::de::IgnoredAny;
@@ -35,6 +35,8 @@ impl ConfigFile {
 
     /// Parses the content of a configuration file. `path` appears in errors, and is the base for
     /// relative paths of CA files.
+    ///
+    /// An empty file is an error, so that an accidental truncation does not remove all checks.
     pub(super) fn parse(path: &Path, bytes: Vec<u8>) -> anyhow::Result<Self> {
         let name = path.display().to_string();
         let text = decode_text(&bytes).with_context(|| name.clone())?;
@@ -59,6 +61,7 @@ impl ConfigFile {
             is_response = false;
         }
 
+        ensure!(!keys.is_empty(), "{name} is empty; to run no checks, write `checks: []`");
         for ca_file in settings.ca_files() {
             *ca_file = path.parent().unwrap_or(path).join(&ca_file);
         }

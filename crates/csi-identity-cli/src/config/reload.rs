@@ -15,12 +15,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use csi_identity::{Fault, Metrics, ReadinessHandle};
 use tokio::sync::mpsc;
 
 use super::Settings;
 use super::file::{ConfigFile, read_bytes};
+
+/// The name of the configuration file in the default directory.
+pub(crate) const DEFAULT_FILE_NAME: &str = "config.yaml";
 
 /// The time between two reads of the configuration file. Polling is simpler than inotify, because
 /// Kubernetes updates a ConfigMap by swapping the symlink of a parent directory.
@@ -65,7 +68,8 @@ impl FileVersion {
     }
 
     fn parse(path: &Path, content: ReadResult) -> Self {
-        Self { file: parse_content(path, content.clone()), content }
+        let bytes = content.clone().map_err(|error| anyhow!(error.message));
+        Self { file: bytes.and_then(|bytes| ConfigFile::parse(path, bytes)), content }
     }
 }
 
@@ -86,6 +90,8 @@ pub(crate) struct ConfigWatcher {
     /// Whether the latest version of the configuration file could be applied. The gauge
     /// `csi_identity_config_valid` shows this value.
     is_valid: Arc<AtomicBool>,
+    /// Whether any version of the file so far could be parsed.
+    has_been_valid: bool,
 }
 
 impl ConfigWatcher {
@@ -103,7 +109,12 @@ impl ConfigWatcher {
                 .name("config".into())
                 .spawn(move || poll_for_changes(&watched_path, initial_content, &sender))?;
         }
-        Ok(Self { path, changes, faults: None, is_valid: Arc::new(AtomicBool::new(true)) })
+        let is_valid = Arc::new(AtomicBool::new(true));
+        Ok(Self { path, changes, faults: None, is_valid, has_been_valid: initial.file.is_ok() })
+    }
+
+    pub(crate) fn has_been_valid(&self) -> bool {
+        self.has_been_valid
     }
 
     /// Adds the gauge `csi_identity_config_valid` to the metrics.
@@ -128,6 +139,7 @@ impl ConfigWatcher {
     pub(crate) async fn next_version(&mut self) -> FileVersion {
         let Some(version) = self.changes.recv().await else { return pending().await };
         if let Ok(file) = &version.file {
+            self.has_been_valid = true;
             let name = self.path.display();
             tracing::info!(file = %name, checks = file.checks().count(), "configuration reloaded");
         }
@@ -153,7 +165,12 @@ impl ConfigWatcher {
     pub(crate) fn record_result(&self, result: anyhow::Result<()>) {
         self.is_valid.store(result.is_ok(), Ordering::Relaxed);
         let fault = result.err().map(|error| {
-            tracing::error!("invalid configuration, keeping the previous settings: {error:#}");
+            let effect = if self.has_been_valid {
+                "keeping the previous settings"
+            } else {
+                "not ready until the file is valid"
+            };
+            tracing::error!("invalid configuration, {effect}: {error:#}");
             // The fault is published in the CSINode. The error stays out of the fault, because it
             // quotes the file, which readers of the CSINode may not be allowed to see.
             Fault::Degraded(format!("{} is invalid; see the log for details", self.path.display()))
@@ -185,18 +202,28 @@ fn poll_for_changes(
 }
 
 fn read_content(path: &Path) -> ReadResult {
-    read_bytes(path).map_err(|error| ReadError {
-        message: format!("{error:#}"),
-        is_missing: error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::NotFound),
+    read_bytes(path).map_err(|error| {
+        let is_missing = error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::NotFound);
+        if is_missing && let Some(other) = find_misnamed_file(path) {
+            let message = format!("expected {}, got only {}", path.display(), other.display());
+            return ReadError { message, is_missing: false };
+        }
+        ReadError { message: format!("{error:#}"), is_missing }
     })
 }
 
-/// Parses a version of the configuration file. An empty file is an error, so that an accidental
-/// truncation does not remove all readiness checks.
-fn parse_content(path: &Path, content: ReadResult) -> anyhow::Result<ConfigFile> {
-    let bytes = content.map_err(|error| anyhow!(error.message))?;
-    let file = ConfigFile::parse(path, bytes)?;
-    let name = path.display();
-    ensure!(!file.keys.is_empty(), "{name} is empty; to remove all checks, write `checks: []`");
-    Ok(file)
+/// Returns a file next to a missing `config.yaml` that looks like a configuration, such as
+/// `config.yml`. A ConfigMap with a wrong key must not count as no configuration.
+fn find_misnamed_file(missing: &Path) -> Option<PathBuf> {
+    if !missing.ends_with(DEFAULT_FILE_NAME) {
+        return None;
+    }
+    let files = missing.parent()?.read_dir().ok()?.flatten().map(|entry| entry.path());
+    let looks_like_config = |file: &PathBuf| {
+        let name = file.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+        let has_extension = [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end));
+        // While a ConfigMap is updated, `config.yaml` itself can be a dangling link.
+        (has_extension || name == "config") && !name.starts_with('.') && file != missing
+    };
+    files.filter(looks_like_config).min()
 }

@@ -2,10 +2,32 @@
 //!
 //! A variable may come from a Secret. So messages quote a value as it is written in the file, such
 //! as `${ARRAY}:3260`, and never what it expands to.
+//!
+//! `switch` reads a file for containers whose variables it cannot see. It parses the file inside
+//! [`without_environment`], where the values stay unknown.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::{env, fmt};
 
 use csi_identity::InvalidValue;
+
+/// The values that an unknown variable may have: a host or port, an address, a URL, a scheme, a
+/// directory and an IPv6 address.
+const SAMPLE_VALUES: [&str; 6] = ["1", "a:1", "https://a", "https", "/a", "::1"];
+
+thread_local! {
+    /// The variables that were used so far inside [`without_environment`]. serde has no way to pass
+    /// this state to the functions that deserialize a value.
+    static UNKNOWN_VARIABLES: RefCell<Option<BTreeSet<String>>> = const { RefCell::new(None) };
+}
+
+/// Runs `parse` without reading any environment variable. Also returns the variables that it uses.
+pub(crate) fn without_environment<T>(parse: impl FnOnce() -> T) -> (T, BTreeSet<String>) {
+    UNKNOWN_VARIABLES.set(Some(BTreeSet::new()));
+    let result = parse();
+    (result, UNKNOWN_VARIABLES.take().unwrap_or_default())
+}
 
 /// A configuration value whose environment variables have been expanded. `Debug` shows the value as
 /// it is written, and there is no `Display`.
@@ -18,19 +40,41 @@ pub(crate) struct Expanded {
 impl Expanded {
     /// Expands `$NAME`, `${NAME}` and `$(NAME)`. Fails if a variable is not set.
     pub(super) fn new(text: &str) -> anyhow::Result<Self> {
-        let secret = replace_variables(text, read_env_variable).map_err(anyhow::Error::msg)?;
+        let secret = replace_variables(text, read_variable).map_err(anyhow::Error::msg)?;
         Ok(Self { written: text.to_owned(), secret })
     }
 
     /// Expands `${NAME}` and `$(NAME)` in an address, URL or path. A plain `$NAME` is kept, because
     /// Redfish URLs contain parts such as `$metadata`.
     pub(super) fn bracketed(text: &str) -> anyhow::Result<Self> {
+        Self::bracketed_with(text, read_variable)
+    }
+
+    /// Expands an address like [`Self::bracketed`]. If the variables are unknown, tries sample values
+    /// until the address `is_valid`, so that only the mistakes outside the variables remain.
+    pub(super) fn address(text: &str, is_valid: impl Fn(&Self) -> bool) -> anyhow::Result<Self> {
+        let address = Self::bracketed(text)?;
+        if UNKNOWN_VARIABLES.with_borrow(Option::is_none) {
+            return Ok(address);
+        }
+        let mut samples = SAMPLE_VALUES.into_iter().filter_map(|sample| {
+            let mut first = Some(sample);
+            Self::bracketed_with(text, |_| Some(first.take().unwrap_or("1").to_owned())).ok()
+        });
+        Ok(samples.find(is_valid).unwrap_or(address))
+    }
+
+    fn bracketed_with(
+        text: &str,
+        mut lookup: impl FnMut(&str) -> Option<String>,
+    ) -> anyhow::Result<Self> {
         let mut parts = text.split('$');
         let mut secret = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let with_dollar = format!("${part}");
             if part.starts_with(['(', '{']) {
-                secret += &Self::new(&with_dollar)?.secret;
+                secret +=
+                    &replace_variables(&with_dollar, &mut lookup).map_err(anyhow::Error::msg)?;
             } else {
                 secret += &with_dollar;
             }
@@ -81,15 +125,20 @@ impl fmt::Debug for Expanded {
     }
 }
 
-fn read_env_variable(name: &str) -> Option<String> {
-    env::var(name).ok()
+/// Returns the value of an environment variable. An unknown variable stays `${NAME}`.
+fn read_variable(name: &str) -> Option<String> {
+    UNKNOWN_VARIABLES.with_borrow_mut(|unknown| {
+        let Some(names) = unknown else { return env::var(name).ok() };
+        names.insert(name.to_owned());
+        Some(format!("${{{name}}}"))
+    })
 }
 
 /// Replaces `$NAME`, `${NAME}` and `$(NAME)` with the value that `lookup` returns for the name. A
 /// `$` without a name is kept. Fails if a variable is not set, or a closing bracket is missing.
 fn replace_variables(
     text: &str,
-    lookup: impl Fn(&str) -> Option<String>,
+    mut lookup: impl FnMut(&str) -> Option<String>,
 ) -> Result<String, String> {
     let is_name_character = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let mut replaced = String::new();

@@ -5,7 +5,8 @@
 //! without creating volumes.
 
 use anyhow::bail;
-use csi_testkit::verify::{Listing, RULES, Rule, manifests, volumes};
+use csi_testkit::Report;
+use csi_testkit::verify::{Listing, Problem, RULES, Rule, manifests, volumes};
 
 #[derive(Debug, clap::Args)]
 #[command(about = None, long_about = None)]
@@ -55,6 +56,23 @@ impl RuleSelection {
     /// without creating volumes.
     pub(super) fn includes_basic_rules(&self) -> bool {
         basic_rules().any(|rule| self.includes(rule))
+    }
+
+    /// Returns why the run is incomplete if `--only` names a basic rule that has no result.
+    pub(super) fn untested_rule(&self, report: &Report) -> Option<String> {
+        if self.only.is_empty() {
+            return None;
+        }
+        basic_rules().filter(|rule| self.includes(rule)).find_map(|rule| {
+            let reason = match report.rows.iter().find(|row| row.rule.id == rule.id) {
+                Some(row) => match &row.result {
+                    Err(Problem::NotTested(reason)) => reason,
+                    _ => return None,
+                },
+                None => "--profile excludes it",
+            };
+            Some(format!("--only names {}, which was not tested: {reason}", rule.id))
+        })
     }
 
     /// Fails if `--only` names a rule that cannot be tested without another flag, such as

@@ -1,6 +1,6 @@
 //! Mounts the configuration file into the csi-identity containers, from a new ConfigMap.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -16,6 +16,10 @@ use crate::workload::{Container, Workload};
 const CONFIG_DIRECTORY: &str = "/etc/csi-identity";
 /// The name of the pod volume that provides the configuration file of csi-identity.
 const CONFIG_VOLUME: &str = "csi-identity-config";
+
+/// The variables that the container runtime and the kubelet give to every container.
+const ALWAYS_DEFINED: [&str; 5] =
+    ["HOME", "HOSTNAME", "PATH", "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"];
 
 /// A configuration file of csi-identity, which the command `csi-identity switch` mounts into each
 /// container that gets the csi-identity image.
@@ -34,6 +38,9 @@ pub struct Config {
     /// Whether the configuration file sets `startup_taint`, a node taint that csi-identity removes
     /// once the driver on that node is registered and ready.
     pub removes_taint: bool,
+    /// The environment variables that the configuration file uses. The file is invalid in a
+    /// container that lacks one of them.
+    pub variables: BTreeSet<String>,
 }
 
 impl Config {
@@ -55,6 +62,7 @@ impl Config {
         for container in containers_mut(pod_spec) {
             if Container::new(container, None).is_switched {
                 self.mount_in_container(container)?;
+                self.check_variables(container, notes)?;
             }
         }
         let config_map_name = format!("{}-csi-identity", name(workload.object));
@@ -78,6 +86,34 @@ impl Config {
             "metadata": metadata,
             "data": self.files,
         }))
+    }
+
+    /// Fails if a container surely lacks a variable that the configuration file uses. Adds a note if
+    /// the manifests cannot show that.
+    fn check_variables(&self, container: &Value, notes: &mut WorkloadNotes) -> Result<(), String> {
+        let name = text(&container["name"]);
+        for variable in &self.variables {
+            if has_variable(container, variable) || ALWAYS_DEFINED.contains(&variable.as_str()) {
+                continue;
+            }
+            let is_service_link = ["_SERVICE_HOST", "_SERVICE_PORT", "_TCP"]
+                .iter()
+                .any(|part| variable.contains(part));
+            let source = if !entries(&container["envFrom"]).is_empty() {
+                "envFrom"
+            } else if is_service_link {
+                "a Service"
+            } else {
+                return Err(format!(
+                    "--config uses the variable {variable}, which the container {name} lacks; add \
+                     it to that container, or write its value into the file"
+                ));
+            };
+            notes.actions.push(format!(
+                "check that {name} gets the variable {variable} from {source}, or its configuration is invalid"
+            ));
+        }
+        Ok(())
     }
 
     /// Mounts the configuration file of csi-identity into one container. A node registrar also gets

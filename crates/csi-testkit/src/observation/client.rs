@@ -10,7 +10,6 @@ use h2::client::{ResponseFuture, SendRequest};
 use h2::{Ping, PingPong, SendStream};
 use http::{Request, StatusCode};
 use prost::Message;
-use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
@@ -208,7 +207,7 @@ type OpenCall = (ResponseFuture, SendStream<Bytes>);
 
 impl GrpcConnection {
     pub(super) async fn open(target: CallTarget<'_>) -> Result<Self, Failure> {
-        let stream = UnixStream::connect(target.endpoint.path()).await;
+        let stream = target.endpoint.connect().await;
         let stream = stream.map_err(|error| Failure::Lost(format!("cannot connect: {error}")))?;
         let (requests, mut connection) = h2::client::handshake(stream).await?;
         let ping = connection.ping_pong().expect("it is taken once");

@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 use csi_identity::Endpoint;
 use grpc_socket::{Channel, ConnectOptions};
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
@@ -237,7 +236,7 @@ impl<'a> DriverStarter<'a> {
 }
 
 async fn has_server(socket: &Endpoint) -> bool {
-    UnixStream::connect(socket.path()).await.is_ok()
+    socket.connect().await.is_ok()
 }
 
 /// A running driver in its own process group. Dropping the value kills the process group.

@@ -255,7 +255,9 @@ impl Run {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         if options.command.is_some() {
-            options.launch.log = Some(options.launch.log_or_temporary()?);
+            let log = options.launch.log_or_temporary()?;
+            options.classes.hide_secrets_in(&log)?;
+            options.launch.log = Some(log);
         }
         let (sender, ended) = oneshot::channel();
         let journal = RunJournal::new(plugin.path().display().to_string(), options.clone());

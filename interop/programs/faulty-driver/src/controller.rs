@@ -36,6 +36,10 @@ impl Controller for Driver {
         if self.has(LogsSecrets) {
             println!("{:?}", request.secrets);
         }
+        if self.has(LogsLogin) {
+            let secret = |key| request.secrets.get(key).map_or("", String::as_str);
+            println!("login of {} with the password {}", secret("username"), secret("password"));
+        }
         if self.has(NeedsRealPvc) {
             return Err(Status::internal("no such PVC"));
         }

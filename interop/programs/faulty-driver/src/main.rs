@@ -47,6 +47,7 @@ enum Fault {
     StatsOfTheDisk,
     HealthFails,
     LogsSecrets,
+    LogsLogin,
     NoContentSource,
     LosesOwners,
     LosesTimes,

@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use self::key_value_files::{KeyValueFile, StringMap};
 pub(super) use self::settings::RequestSettings;
+use crate::DriverLog;
 use csi_manifests::objects::{self, invalid_data};
 use csi_manifests::yaml::YamlReader;
 
@@ -112,6 +113,35 @@ impl Classes {
     /// Returns the text with each secret replaced by `***`. This also finds secrets that are
     /// encoded as JSON, as base64 or for a URL.
     pub fn hide_secrets(&self, text: &str) -> String {
+        redaction::hide(text, self.secret_entries())
+    }
+
+    /// Keeps the secrets out of a driver's log file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory for temporary files cannot be written.
+    #[doc(hidden)]
+    pub fn hide_secrets_in(&self, log: &DriverLog) -> io::Result<()> {
+        let secrets: Vec<_> =
+            self.secret_entries().map(|(key, value)| (key.clone(), value.clone())).collect();
+        if secrets.is_empty() {
+            return Ok(());
+        }
+        log.redact_with(move |text| {
+            redaction::hide(text, secrets.iter().map(|(key, value)| (key, value)))
+        })
+    }
+
+    /// Returns the texts whose presence proves that a driver has exposed a credential. The driver
+    /// may repeat its `parameters`, so a value that they contain proves nothing.
+    pub(super) fn telltale_secrets(&self, parameters: &StringMap) -> Vec<String> {
+        let is_public = |secret: &str| parameters.values().any(|value| value.contains(secret));
+        redaction::telltales(self.secret_entries(), is_public)
+    }
+
+    /// Returns the key and the value of each secret.
+    fn secret_entries(&self) -> impl Iterator<Item = (&String, &String)> {
         let maps = self
             .secrets
             .iter()
@@ -119,10 +149,7 @@ impl Classes {
             .chain(self.secrets_by_rpc.values());
         // A file of secrets may have been given as parameters by mistake.
         let parameters = self.parameters.iter().chain(&self.snapshot_parameters).flatten();
-        redaction::hide(
-            text,
-            maps.flatten().chain(parameters.filter(|(key, _)| redaction::is_credential(key))),
-        )
+        maps.flatten().chain(parameters.filter(|(key, _)| redaction::is_credential(key)))
     }
 
     /// Detects the format of a file, and adds its content. `purpose` says what plain keys and

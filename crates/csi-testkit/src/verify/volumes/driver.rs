@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -273,7 +272,7 @@ impl TestedDriver {
         if let Some(container) = &self.container {
             container.lock().kill();
         }
-        match UnixStream::connect(self.endpoint.path()) {
+        match self.endpoint.connect_blocking() {
             Ok(_) => not_tested("the driver is not a process of --command; use --restart-command"),
             Err(_) => Ok(()),
         }
@@ -302,7 +301,7 @@ impl TestedDriver {
                 };
                 // If the socket has no server and this run does not start the driver, a long wait
                 // is useless.
-                let may_start = self.can_be_killed() || UnixStream::connect(socket.path()).is_ok();
+                let may_start = self.can_be_killed() || socket.connect_blocking().is_ok();
                 let ready_timeout = if may_start { launch.timeout } else { *retry_for };
                 if start.elapsed() > ready_timeout || !self.is_running() {
                     let output = self.last_output();
@@ -355,7 +354,7 @@ impl TestedDriver {
     /// flags there can differ from those in this process, because a mount propagates to other
     /// namespaces, but a later change of its flags does not.
     pub(super) fn path_in_driver_namespace(&self, path: &Path) -> Option<PathBuf> {
-        let root = super::linux::root_of_server(self.endpoint.path())?;
+        let root = super::linux::root_of_server(&self.endpoint)?;
         let inside = PathBuf::from(format!("{root}{}", path.display()));
         inside.exists().then_some(inside)
     }

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
@@ -48,8 +47,8 @@ pub(super) fn is_noexec(path: &Path) -> io::Result<bool> {
 }
 
 /// Returns the path under `/proc` of the root directory of the process that listens on a socket.
-pub(super) fn root_of_server(socket: &Path) -> Option<String> {
-    let peer = socket_peercred(UnixStream::connect(socket).ok()?).ok()?;
+pub(super) fn root_of_server(socket: &csi_identity::Endpoint) -> Option<String> {
+    let peer = socket_peercred(socket.connect_blocking().ok()?).ok()?;
     Some(format!("/proc/{}/root", peer.pid))
 }
 

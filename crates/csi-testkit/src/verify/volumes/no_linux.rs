@@ -31,7 +31,7 @@ pub(super) fn is_noexec(_: &Path) -> io::Result<bool> {
     unsupported()
 }
 
-pub(super) fn root_of_server(_: &Path) -> Option<String> {
+pub(super) fn root_of_server(_: &csi_identity::Endpoint) -> Option<String> {
     None
 }
 

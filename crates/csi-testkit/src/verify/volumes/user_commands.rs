@@ -1,7 +1,6 @@
 //! Runs the user's `--list-command` and `--restart-command`.
 
 use std::io::{self, Read};
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
@@ -57,7 +56,7 @@ fn run_shell(command: &str, timeout: Duration, empty_exit_code: Option<i32>) -> 
 
 /// Runs a command that restarts the driver, and waits until the old process has closed its socket.
 pub(super) fn restart(command: &str, driver: &Endpoint, timeout: Duration) -> io::Result<()> {
-    let old_connection = UnixStream::connect(driver.path());
+    let old_connection = driver.connect_blocking();
     run_shell(command, timeout, None)?;
     let Ok(mut old_connection) = old_connection else { return Ok(()) };
     // A server closes an idle connection by itself after some time, so this wait has to be short.

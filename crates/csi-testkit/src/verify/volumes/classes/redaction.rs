@@ -1,4 +1,4 @@
-//! Removes secrets from the driver's error messages and log lines.
+//! Finds secrets in the driver's error messages and log lines, and removes them.
 
 use std::cmp::Reverse;
 
@@ -44,6 +44,30 @@ pub(super) fn hide<'a>(
         text = hide_word(&text, secret);
     }
     text
+}
+
+/// Returns each encoding of the credentials among the secrets that no text contains by chance.
+///
+/// Secrets also contain user names and addresses, which drivers log on purpose.
+pub(super) fn telltales<'a>(
+    secrets: impl Iterator<Item = (&'a String, &'a String)>,
+    is_public: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let credentials = secrets.flat_map(|(key, value)| {
+        let whole_value = is_credential(key).then(|| value.trim());
+        value.lines().filter_map(credential_in_line).chain(whole_value)
+    });
+    credentials
+        .filter(|value| is_distinctive(value) && !is_public(value))
+        .flat_map(encodings)
+        .collect()
+}
+
+/// Whether a value is unlike the words and numbers in a log, such as `admin` and `123456`.
+fn is_distinctive(value: &str) -> bool {
+    let has_letter = value.contains(char::is_alphabetic);
+    let has_other = value.contains(|character: char| !character.is_alphabetic());
+    value.chars().count() >= if has_letter && has_other { 7 } else { 14 }
 }
 
 /// Returns the value of a line such as `password = "x"`, if its key looks like a credential.

@@ -279,13 +279,15 @@ fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult 
 }
 
 /// Tests that a secret does not appear in the driver's errors, its log, the volume context or the
-/// arguments of a process. The test adds its own random secret, because the user's secrets may be
-/// common words.
+/// arguments of a process. The test also adds its own random secret, because the user's secrets
+/// may be common words.
 fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     let marker = format!("secret-{:016x}", fastrand::u64(..));
-    let log_start = driver.log_end();
-    *driver.marker_secret.lock() = Some(marker.clone());
+    let mut secrets = driver.options.classes.telltale_secrets(&driver.settings.parameters);
+    secrets.push(marker.clone());
+    let has_secret = |text: &str| secrets.iter().any(|secret| text.contains(secret));
+    *driver.marker_secret.lock() = Some(marker);
     let use_volume = || -> CaseResult<String> {
         let volume = testbed.create_mounted_filesystem()?;
         if driver.declares(CreateDeleteSnapshot) {
@@ -299,7 +301,7 @@ fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
         let volume_user = scope.spawn(use_volume);
         while !volume_user.is_finished() {
             if let Some(container) = &driver.container {
-                is_in_arguments |= container.lock().command_lines().contains(&marker);
+                is_in_arguments |= has_secret(&container.lock().command_lines());
             }
             thread::sleep(Duration::from_millis(2));
         }
@@ -307,17 +309,15 @@ fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     });
     *driver.marker_secret.lock() = None;
     let locations = [
-        ("an error", driver.errors.lock().contains(&marker)),
-        ("the volume's context", context.as_ref().is_ok_and(|context| context.contains(&marker))),
-        (
-            "the log",
-            driver.log.iter().any(|log| log.read_since(log_start, u64::MAX).contains(&marker)),
-        ),
+        ("an error", has_secret(&driver.errors.lock())),
+        ("the volume's context", context.as_ref().is_ok_and(|context| has_secret(context))),
+        // A driver may log a password only at its first login, during an earlier test.
+        ("the log", driver.log.iter().any(|log| has_secret(&log.read_since(0, u64::MAX)))),
         ("the arguments of a process", is_in_arguments),
     ];
     let found: Vec<_> = locations
         .iter()
-        .filter(|(_, has_secret)| *has_secret)
+        .filter(|(_, is_exposed)| *is_exposed)
         .map(|(location, _)| *location)
         .collect();
     ensure!(found.is_empty(), "a secret is in {}", found.join(" and "));
