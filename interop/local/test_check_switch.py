@@ -121,6 +121,8 @@ def test_a_lease_that_changes_hands_during_the_check_is_accepted(check):
 def test_a_kept_sidecar_and_a_sidecar_without_leader_election_need_no_lease(check):
     sidecars = sidecar("provisioner", variable="") + sidecar("attacher", "--leader-election=false")
     sidecars += sidecar("resizer", "--leader-election-namespace=a")
+    sidecars += sidecar("snapshotter", '--leader-election","--leader-election=false')
+    sidecars += sidecar("provisioner", '--leader-election","--node-deployment')
     check(0, SIDECARS=sidecars, REPORT=leaders(provisioner="upstream"))
 
 

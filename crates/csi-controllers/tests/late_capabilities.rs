@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::expansion::{put_bound_pvc_and_pv, start_resizer_with_capabilities};
 use crate::group_snapshots::start_with_group_snapshot;
-use crate::shared_volumes::start_shared_cluster;
+use crate::shared_volumes::{start_shared_cluster, start_with_attachment};
 use crate::snapshots::start_snapshotter;
 use crate::{TestCluster, eventually};
 
@@ -54,6 +54,20 @@ async fn an_expansion_is_not_left_to_the_kubelet_once_the_driver_declares_expans
     put_bound_pvc_and_pv(&cluster, "grown", "2Gi");
     eventually("the driver is called", || cluster.driver.call_count("ControllerExpandVolume") > 0)
         .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_is_detached_if_the_driver_has_declared_that_capability_since_the_start() {
+    let cluster = start_with_attachment().await;
+    let metadata = json!({"finalizers": ["external-attacher/disk-acme-io"]});
+    let patch = json!({"metadata": metadata, "status": {"attached": true}});
+    cluster.api.patch("volumeattachments", "a", &patch);
+    start_without(&cluster, PublishUnpublishVolume).await;
+    cluster.api.delete("volumeattachments", "a");
+    eventually("the disk is detached", || {
+        cluster.driver.call_count("ControllerUnpublishVolume") > 0
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -255,6 +255,12 @@ impl VerifyCommand {
             !self.empty_requests || self.role() != Role::Unknown,
             "--empty-requests needs --role, --one-socket or --controller-endpoint"
         );
+        if self.command.is_some() {
+            // The driver has to bind these sockets, which limits the length of their paths.
+            for socket in self.endpoint.iter().chain(&self.controller_endpoint) {
+                Endpoint::from_path(socket.path())?;
+            }
+        }
         let manifests = self.manifests.read()?;
         let mut volumes = self.volumes.options()?;
         self.selection.validate(self.has_driver(), volumes.is_some(), manifests.is_some())?;

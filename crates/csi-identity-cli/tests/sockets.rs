@@ -42,6 +42,7 @@ fn each_client_command_reaches_a_socket_by_a_long_or_relative_path() {
     let missing = format!("{directory}/missing.sock");
     run_cli(&format!("info -e {missing}")).assert_exit(2, &[&missing]);
     start_serve(&missing).wait().assert_exit(2, &["at most 107 bytes"]);
+    run_cli(&format!("verify --command true -e {missing}")).assert_exit(2, &["at most 107 bytes"]);
 }
 
 #[test]

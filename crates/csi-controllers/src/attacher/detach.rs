@@ -38,9 +38,10 @@ impl AttachmentReconciler {
         mut attachment: Box<VolumeAttachment>,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         let ControllerContext { client, driver, .. } = &self.context;
-        if driver.has_capability(PublishUnpublishVolume)
-            && let Some(target) = self.detach_target(&attachment).await?
-        {
+        if !driver.has_capability(PublishUnpublishVolume) {
+            // Our finalizer shows that the driver once had this capability, and attached the disk.
+            self.context.check_for_new_capabilities().await?;
+        } else if let Some(target) = self.detach_target(&attachment).await? {
             self.unpublish(&attachment, &target).await?;
         }
         self.cache.lock().mark_finalized(&attachment);

@@ -116,8 +116,8 @@ impl StuckDetector {
             });
             let (snapshot_failures, mut other_failures): (Vec<_>, Vec<_>) =
                 blocking_failures.partition(is_broken_snapshot_api);
-            // The test of the connection reads the snapshot API if no other resource is watched.
-            if controllers == [Controller::Snapshotter] && !snapshot_failures.is_empty() {
+            // The test of the connection may read the snapshot API too.
+            if !snapshot_failures.is_empty() {
                 other_failures.retain(|(resource, _)| *resource != WatchSession::CONNECTION);
             }
             if let Some(reason) = lasting_failure(&other_failures) {

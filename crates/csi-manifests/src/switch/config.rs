@@ -96,9 +96,9 @@ impl Config {
             if has_variable(container, variable) || ALWAYS_DEFINED.contains(&variable.as_str()) {
                 continue;
             }
-            let is_service_link = ["_SERVICE_HOST", "_SERVICE_PORT", "_TCP"]
-                .iter()
-                .any(|part| variable.contains(part));
+            let has = |part: &str| variable.contains(part);
+            let is_service_link =
+                has("_SERVICE_HOST") || has("_SERVICE_PORT") || (has("_PORT_") && has("_TCP"));
             let source = if !entries(&container["envFrom"]).is_empty() {
                 "envFrom"
             } else if is_service_link {

@@ -133,9 +133,9 @@ impl Classes {
         })
     }
 
-    /// Returns the texts whose presence proves that a driver has exposed a credential. The driver
-    /// may repeat its `parameters`, so a value that they contain proves nothing.
-    pub(super) fn telltale_secrets(&self, parameters: &StringMap) -> Vec<String> {
+    /// Returns the texts whose presence proves that a driver has exposed a credential, each after its
+    /// key. The driver may repeat its `parameters`, so a value that they contain proves nothing.
+    pub(super) fn telltale_secrets(&self, parameters: &StringMap) -> Vec<(String, String)> {
         let is_public = |secret: &str| parameters.values().any(|value| value.contains(secret));
         redaction::telltales(self.secret_entries(), is_public)
     }

@@ -8,6 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 const HIDDEN: &str = "***";
+const QUOTES: [char; 2] = ['"', '\''];
 /// The ASCII characters that are percent-encoded in a part of a URL.
 const ENCODED_IN_URLS: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -25,7 +26,8 @@ pub(super) fn hide<'a>(
     let mut hidden_as_word = Vec::new();
     for (key, value) in secrets {
         // A secret may be a whole configuration file, of which a driver prints one line or value.
-        let credentials = value.lines().filter_map(credential_in_line);
+        let credentials =
+            inner_entries(value).filter(|(key, _)| is_credential(key)).map(|(_, value)| value);
         let parts = value.lines().chain([value.as_str()]).chain(credentials).map(str::trim);
         hidden_anywhere
             .extend(parts.filter(|part| !may_appear_by_chance(part)).flat_map(encodings));
@@ -46,20 +48,21 @@ pub(super) fn hide<'a>(
     text
 }
 
-/// Returns each encoding of the credentials among the secrets that no text contains by chance.
+/// Returns the key and each encoding of the secrets that no text contains by chance or by design.
 ///
-/// Secrets also contain user names and addresses, which drivers log on purpose.
+/// Secrets also contain user names, addresses and the IDs of keys, which drivers log on purpose.
 pub(super) fn telltales<'a>(
     secrets: impl Iterator<Item = (&'a String, &'a String)>,
     is_public: impl Fn(&str) -> bool,
-) -> Vec<String> {
-    let credentials = secrets.flat_map(|(key, value)| {
-        let whole_value = is_credential(key).then(|| value.trim());
-        value.lines().filter_map(credential_in_line).chain(whole_value)
-    });
-    credentials
-        .filter(|value| is_distinctive(value) && !is_public(value))
-        .flat_map(encodings)
+) -> Vec<(String, String)> {
+    let (passwords, others): (Vec<_>, Vec<_>) = secrets
+        .flat_map(|(key, value)| inner_entries(value).chain([(key.as_str(), value.trim())]))
+        .partition(|(key, _)| is_surely_confidential(key));
+    let is_other = |value: &str| others.iter().any(|(_, other)| *other == value);
+    passwords
+        .into_iter()
+        .filter(|(_, value)| is_distinctive(value) && !is_other(value) && !is_public(value))
+        .flat_map(|(key, value)| encodings(value).map(|encoded| (key.to_owned(), encoded)))
         .collect()
 }
 
@@ -70,10 +73,31 @@ fn is_distinctive(value: &str) -> bool {
     value.chars().count() >= if has_letter && has_other { 7 } else { 14 }
 }
 
-/// Returns the value of a line such as `password = "x"`, if its key looks like a credential.
-fn credential_in_line(line: &str) -> Option<&str> {
-    let (key, value) = line.split_once(['=', ':'])?;
-    is_credential(key).then(|| value.trim().trim_matches(['"', '\'', ',']))
+/// Returns the keys and values in a secret that is a file, such as `password = "x"`, or JSON.
+///
+/// A value without quotes may be one word or the rest of its line, so both are returned.
+fn inner_entries(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let splits = text.lines().flat_map(|line| {
+        line.match_indices(['=', ':']).map(|(at, _)| (&line[..at], line[at + 1..].trim()))
+    });
+    splits.flat_map(|(before, after)| {
+        let before = before.trim_end().trim_end_matches(QUOTES);
+        let key = before.rsplit(|c: char| !c.is_alphanumeric() && !"_-.".contains(c)).next();
+        let values = match after.chars().next().filter(|first| QUOTES.contains(first)) {
+            Some(quote) => [after[1..].split(quote).next(), None],
+            None => [after.split([' ', '\t', ',', ';', '&', '}']).next(), Some(after)],
+        };
+        values.into_iter().filter_map(move |value| key.zip(value))
+    })
+}
+
+/// Whether a key names a password, key or token itself, and not its ID, file or owner.
+fn is_surely_confidential(key: &str) -> bool {
+    let key = key.to_lowercase().replace(['_', '-', '.'], "");
+    let ends_with = |words: &[&str]| words.iter().any(|word| key.ends_with(word));
+    let is_id = ends_with(&["accesskey", "publickey"]) && !key.contains("secret");
+    ends_with(&["password", "passwd", "pwd", "pass", "passphrase", "key", "secret", "token"])
+        && !is_id
 }
 
 /// Whether a key looks like the name of a password, key or token.

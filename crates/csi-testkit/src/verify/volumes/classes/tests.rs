@@ -196,6 +196,30 @@ fn redaction_hides_passwords_even_if_encoded_but_keeps_harmless_values_such_as_a
 }
 
 #[test]
+fn only_distinctive_passwords_prove_a_leak_and_they_are_also_found_inside_a_file() {
+    let mut classes = Classes::default();
+    let secrets = json!({
+        "config.json": r#"{"user":"csi-user-1","password":"in-json-1","keyFile":"/etc/key-1.pem"}"#,
+        "cloud.conf": "password = \"in-file-2\" # since May\ntoken=in-file-3;region=eu-west-1",
+        "AWS_SECRET_ACCESS_KEY": "aws-secret-4",
+        "accessKey": "AKIA-public-5",
+        "tokenURL": "https://login.acme.io/v1",
+        "mapping": "zone-map-6",
+        "username": "shared-name-7",
+        "password": "shared-name-7",
+        "adminKey": "admin",
+    });
+    classes.read(&secrets.to_string()).unwrap();
+    let log = "csi-user-1 in-json-1 /etc/key-1.pem in-file-2 in-file-3 eu-west-1 aws-secret-4 \
+               AKIA-public-5 https://login.acme.io/v1 zone-map-6 shared-name-7 admin";
+    let telltales = classes.telltale_secrets(&StringMap::new());
+    let is_telltale = |word: &&str| telltales.iter().any(|(_, secret)| secret == word);
+    let found: Vec<_> = log.split(' ').filter(is_telltale).collect();
+    assert_eq!(found, ["in-json-1", "in-file-2", "in-file-3", "aws-secret-4"]);
+    assert_eq!(classes.hide_secrets(&found.join(" ")), "*** *** *** ***");
+}
+
+#[test]
 fn reading_an_invalid_storage_class_file_or_secrets_file_fails_with_an_error_that_names_the_mistake()
  {
     let two_names =

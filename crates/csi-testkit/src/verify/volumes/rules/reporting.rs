@@ -1,6 +1,7 @@
 //! Rules about the information that a driver reports: lists, capacity, statistics and health. One
 //! more rule checks that the driver does not expose secrets.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
@@ -284,10 +285,15 @@ fn test_working_volume_is_healthy(testbed: &Testbed, _: TestCase) -> CaseResult 
 fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let driver = &testbed.driver;
     let marker = format!("secret-{:016x}", fastrand::u64(..));
-    let mut secrets = driver.options.classes.telltale_secrets(&driver.settings.parameters);
-    secrets.push(marker.clone());
-    let has_secret = |text: &str| secrets.iter().any(|secret| text.contains(secret));
-    *driver.marker_secret.lock() = Some(marker);
+    let user_secrets = driver.options.classes.telltale_secrets(&driver.settings.parameters);
+    let mut user_keys = BTreeSet::new();
+    let mut has_secret = |text: &str| {
+        let found = user_secrets.iter().filter(|(_, secret)| text.contains(secret));
+        let keys: Vec<_> = found.map(|(key, _)| key.as_str()).collect();
+        user_keys.extend(&keys);
+        !keys.is_empty() || text.contains(&marker)
+    };
+    *driver.marker_secret.lock() = Some(marker.clone());
     let use_volume = || -> CaseResult<String> {
         let volume = testbed.create_mounted_filesystem()?;
         if driver.declares(CreateDeleteSnapshot) {
@@ -320,7 +326,9 @@ fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
         .filter(|(_, is_exposed)| *is_exposed)
         .map(|(location, _)| *location)
         .collect();
-    ensure!(found.is_empty(), "a secret is in {}", found.join(" and "));
+    let keys = Vec::<&str>::from_iter(user_keys).join(", ");
+    let keys = if keys.is_empty() { keys } else { format!(" (your value of {keys})") };
+    ensure!(found.is_empty(), "a secret is in {}{keys}", found.join(" and "));
     match (context, &driver.container) {
         (Err(CaseError::Interrupted), _) => Err(CaseError::Interrupted),
         (Err(error), _) => not_tested(format!("with one more secret: {error}")),
