@@ -64,7 +64,7 @@ jobs:
       # containerd and runc come with the runner's Docker.
       - run: >-
           scripts/runner install busybox-static containernetworking-plugins docker-registry fio
-          musl-tools openssh-server procps prometheus skopeo time xfsprogs zsh
+          musl-tools openssh-server procps prometheus rsync skopeo time xfsprogs zsh
       - run: scripts/runner as-root interop/cluster/run ${{ matrix.part }}
         timeout-minutes: 150
       - if: failure()

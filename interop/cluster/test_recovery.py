@@ -257,20 +257,21 @@ def test_a_disk_of_a_running_node_moves_with_all_data_although_its_first_step_is
     assert [execute(pod, "cat /data/file").strip() for pod in replicas] == replicas
 
 
+def write_and_stop():
+    kubectl("scale statefulset data --replicas=1")
+    wait_on(SECOND.name, "data")
+    checksum = write("data")
+    kubectl("scale statefulset data --replicas=0")
+    until("the volume is unstaged", lambda: " yes " not in list_images(SECOND.name))
+    return checksum
+
+
 def test_an_outdated_copy_does_not_move_and_a_current_copy_does():
     add_pools()
     join()
     disk = Disk("real").mount(SECOND.name, "fast")
     wait_for_room("fast", SECOND.name)
     create("data", SECOND.name, "fast")
-
-    def write_and_stop():
-        kubectl("scale statefulset data --replicas=1")
-        wait_on(SECOND.name, "data")
-        checksum = write("data")
-        kubectl("scale statefulset data --replicas=0")
-        until("the volume is unstaged", lambda: " yes " not in list_images(SECOND.name))
-        return checksum
 
     def unpack(day, options=""):
         new, at = Disk(day), WORK / day
@@ -299,6 +300,56 @@ def test_an_outdated_copy_does_not_move_and_a_current_copy_does():
     copy.shell(f"umount --lazy {copy.dir}")
     unpack("tuesday").mount(THIRD.name, "fast")
     kubectl(f"exec -n kube-system {driver_pod(THIRD.name)} -- csi-driver-loop confirm-disk fast --yes")
+    run(move)
+    assert not missing_disks(SECOND.name)
+    kubectl("scale statefulset data --replicas=1")
+    wait_on(THIRD.name, "data")
+    check("data", tuesday)
+
+
+def test_a_copy_by_rsync_moves_only_when_its_last_pass_is_complete():
+    add_pools()
+    join()
+    disk = Disk("real").mount(SECOND.name, "fast")
+    wait_for_room("fast", SECOND.name)
+    create("data", SECOND.name, "fast")
+    copy, at = Disk("copy"), WORK / "copy"
+    rsync, move = f"rsync -a --inplace {disk.dir}/ {at}/", f"move-volumes --from {SECOND.name} --yes"
+
+    def write_to_copy(command):
+        disk.shell(f"mount --mkdir -o loop {copy.image} {at}; trap 'umount {at}' EXIT; {command}")
+
+    def offer_copy():
+        disk.shell(f"umount --lazy {disk.dir}")
+        restart_driver(SECOND.name)
+        copy.mount(THIRD.name, "fast")
+        restart_driver(THIRD.name)
+        kubectl(f"exec -n kube-system {driver_pod(THIRD.name)} -- csi-driver-loop confirm-disk fast --yes", check=False)
+        wait_for_room("fast", THIRD.name)
+
+    def expect_refusal():
+        offer_copy()
+        assert "again with their times" in run(move, code=1)
+        assert volume_of("data") == before and len(missing_disks(SECOND.name)) == 1
+        copy.shell(f"umount --lazy {copy.dir}")
+        restart_driver(THIRD.name)
+        until("both disks are free", lambda: not shell(f"losetup -j {copy.image}; losetup -j {disk.image}"))
+        disk.mount(SECOND.name, "fast")
+
+    write_and_stop()
+    write_to_copy(f"{rsync}; cp -a {at}/volumes {WORK}/monday")
+    tuesday = write_and_stop()
+    before = volume_of("data")
+    # The last pass is cut off as soon as it has begun to overwrite the image.
+    has_begun = f"find {at}/volumes -name '*.img' -newer {WORK}/start | grep -q ."
+    cut_off = f"until {has_begun}; do sleep 0.1; done; kill $!; wait $! || true; sleep 2"
+    write_to_copy(f"touch {WORK}/start; sleep 1; {rsync} --bwlimit=500 & {cut_off}")
+    expect_refusal()
+    write_to_copy(f"{rsync}; cp -r {WORK}/monday/. {at}/volumes")
+    expect_refusal()
+
+    write_to_copy(rsync)
+    offer_copy()
     run(move)
     assert not missing_disks(SECOND.name)
     kubectl("scale statefulset data --replicas=1")

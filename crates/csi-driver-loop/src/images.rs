@@ -160,6 +160,12 @@ impl ImageState {
         matches!(self, Self::Attached | Self::Unconfirmed)
     }
 
+    /// Returns whether a file-by-file copy surely has the content of an image in this state. A later
+    /// time proves nothing, because a copy that was interrupted or made from old files has one too.
+    pub(crate) fn is_matched_by(self, copy: SizeAndTime) -> bool {
+        self == Self::Idle(copy.size, copy.modified)
+    }
+
     /// Returns whether an image in this state may have newer data than a copy of it. `copy` is
     /// `None` if the copy is damaged.
     pub(crate) fn may_be_newer_than(self, copy: Option<SizeAndTime>) -> bool {

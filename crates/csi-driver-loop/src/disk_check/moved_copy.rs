@@ -1,5 +1,5 @@
-//! Decides whether an image on one node is older than what another node has recorded about it. This
-//! module does no I/O.
+//! Decides whether an image on one node matches what another node has recorded about it. This module
+//! does no I/O.
 //!
 //! A node accepts any disk that is new to it, so only the node that had the disk can recognize an
 //! outdated copy. `list` prints what each node knows, and `move-volumes` compares the two.
@@ -54,11 +54,12 @@ impl AbsentImage {
                 return None;
             }
         }
-        let reason = if self.state.may_lack_writes() {
-            "may be an old copy: the original was last seen in use"
-        } else {
-            "is an old copy: the original is larger or has a later modification time"
+        let reason = match self.state {
+            ImageState::Incomplete => return None,
+            state if state.is_matched_by(copy) => return None,
+            ImageState::Idle(..) => "has another size or modification time than the original",
+            _ => "is a copy of an image that was last seen in use",
         };
-        self.state.may_be_newer_than(Some(copy)).then(|| reason.to_owned())
+        Some(format!("{reason}, so it may be outdated or incomplete"))
     }
 }

@@ -22,7 +22,7 @@ use std::path::Path;
 use super::observation::DiskObservation;
 use super::records::{DiskRecord, KnownDisk};
 use crate::image_id::is_disk_id;
-use crate::images::ImageState;
+use crate::images::{ImageState, SizeAndTime};
 
 /// The decision whether a pool may use the disk that is in its directory now. Each variant that
 /// rejects the disk contains a message for the operator.
@@ -194,7 +194,11 @@ fn stale_copy_reason(observed: &DiskObservation) -> Option<String> {
             (ImageState::Incomplete, _) => None,
             (_, None | Some(ImageState::Incomplete)) if record.missing.contains_key(key) => None,
             (_, None | Some(ImageState::Incomplete)) => Some(format!("is a copy that lacks {key}")),
-            (ImageState::Idle(..), Some(found)) if found == recorded => None,
+            (_, Some(&ImageState::Idle(size, modified)))
+                if recorded.is_matched_by(SizeAndTime { size, modified }) =>
+            {
+                None
+            }
             (ImageState::Idle(..), _) => Some(uncertain_reason(&format!(
                 "is a copy in which {key} has another size or modification time"
             ))),

@@ -8,7 +8,7 @@
 //! 4. The PV is deleted, and is created again with the new ID and node.
 //! 5. The ConfigMap is deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -86,7 +86,7 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
     }
 
     if !is_old_disk_needed && let Some(old_driver) = old_driver {
-        forget_moved_disks(old_driver, &images, &mut plan);
+        forget_moved_disks(cluster, old_driver, &images, &mut plan);
     }
     if plan.changes.is_empty() && plan.skipped.is_empty() {
         plan.notes.push(format!("no other node has an image of a PV or snapshot of {from}"));
@@ -120,7 +120,7 @@ fn resume_interrupted_moves(cluster: &ClusterState, from: &str, plan: &mut Plan)
     deleted_pvs
 }
 
-/// Fails if a copy of an image is or may be older than the image that the node of `old_driver` had.
+/// Fails if a copy of an image may differ from the image that the node of `old_driver` had.
 fn check_is_current(copy: LocatedImage<'_>, old_driver: &NodeDriver) -> Result<(), String> {
     let NodeDriver { pod: old_pod, listing } = old_driver;
     let location = copy.describe_location();
@@ -141,8 +141,9 @@ fn check_is_current(copy: LocatedImage<'_>, old_driver: &NodeDriver) -> Result<(
             None => format!("confirm-disk {}", original.pool),
         };
         return Err(format!(
-            "its image in {location} {reason}; replace the copy with what pool {} of {} had, or run \
-             `csi-driver-loop {command}` in the pod {} if that is lost",
+            "its image in {location} {reason}; mount the disk of pool {} of {} there, or copy all its \
+             files again with their times, as `rsync -a` does; if that disk is lost, run \
+             `csi-driver-loop {command}` in the pod {} to accept the copy",
             original.pool, old_pod.node, old_pod.name
         ));
     }
@@ -153,15 +154,21 @@ fn check_is_current(copy: LocatedImage<'_>, old_driver: &NodeDriver) -> Result<(
 /// nodes have a current copy of each image of the disk. The step runs the command `forget-disk`, so
 /// that the old node stops waiting for the disk.
 fn forget_moved_disks(
+    cluster: &ClusterState,
     old_driver: &NodeDriver,
     images: &BTreeMap<&str, Vec<LocatedImage<'_>>>,
     plan: &mut Plan,
 ) {
     let old_node = &old_driver.pod.node;
+    // After an earlier run has moved a PV, its pod may have changed the image.
+    let moved_ids: BTreeSet<_> =
+        cluster.of_this_driver(ObjectKind::Pv).map(ApiObject::handle).collect();
     let has_moved = |id: &String| {
         let copies = images.get(image_name(id));
         let is_current_elsewhere = |copy: &LocatedImage<'_>| {
-            copy.pod.node != *old_node && check_is_current(*copy, old_driver).is_ok()
+            copy.pod.node != *old_node
+                && (moved_ids.contains(&*copy.image.id)
+                    || check_is_current(*copy, old_driver).is_ok())
         };
         copies.is_some_and(|copies| copies.iter().all(is_current_elsewhere))
     };
@@ -441,6 +448,7 @@ mod tests {
     const OTHER_DISK: StateEdit = |cluster| arrived_with(cluster).disk = "slow-1".into();
     const NO_GENERATION: StateEdit = |cluster| copy(cluster).arrived_with = None;
     const OLDER_IMAGE: StateEdit = |cluster| copy(cluster).modified = Some(99);
+    const NEWER_IMAGE: StateEdit = |cluster| copy(cluster).modified = Some(101);
     const IN_USE: StateEdit = |cluster| original(cluster).state = ImageState::Attached;
 
     /// Returns the plan for a moved disk about which both nodes agree, after `edits`.
@@ -464,16 +472,19 @@ mod tests {
 
     #[test]
     fn move_volumes_command_neither_moves_an_outdated_copy_nor_forgets_its_disk() {
-        let cases: [(&[StateEdit], &str); 9] = [
+        let cases: [(&[StateEdit], &str); 12] = [
             (&[OLDER_GENERATION], "expected generation 7, got 6"),
             (
                 &[FILE_COPY, OLDER_GENERATION],
                 "`csi-driver-loop forget-disk fast-1` in the pod loop-node-1",
             ),
-            (&[FILE_COPY, OLDER_IMAGE], "a later modification time"),
-            (&[FILE_COPY, |cluster| copy(cluster).size = 4096], "is larger"),
+            (&[FILE_COPY, OLDER_IMAGE], "another size or modification time"),
+            (&[FILE_COPY, NEWER_IMAGE], "again with their times, as `rsync -a` does"),
+            (&[NO_GENERATION, NEWER_IMAGE], "another size or modification time"),
+            (&[FILE_COPY, |cluster| copy(cluster).size = 4096], "another size"),
+            (&[FILE_COPY, |cluster| copy(cluster).size = 1 << 30], "another size"),
             (&[FILE_COPY, IN_USE], "last seen in use"),
-            (&[OTHER_DISK, OLDER_IMAGE], "a later modification time"),
+            (&[OTHER_DISK, OLDER_IMAGE], "another size or modification time"),
             (
                 &[NO_GENERATION, OLDER_IMAGE, |cluster| original(cluster).missing_disk = None],
                 "`csi-driver-loop confirm-disk fast`",
@@ -501,7 +512,7 @@ mod tests {
             &[IN_USE],
             &[OLDER_IMAGE],
             &[FILE_COPY],
-            &[FILE_COPY, |cluster| copy(cluster).modified = Some(101)],
+            &[NEWER_IMAGE],
             &[NO_GENERATION],
             &[OTHER_DISK, OLDER_GENERATION],
         ];
@@ -510,5 +521,14 @@ mod tests {
         }
         let deleted_node: StateEdit = |cluster| cluster.remove_node("node-1");
         assert_eq!(plan_after(&[FILE_COPY, OLDER_GENERATION, deleted_node]), [MOVE_LINE]);
+    }
+
+    #[test]
+    fn the_old_node_forgets_a_disk_whose_copy_a_pod_has_changed_since_an_earlier_run_moved_it() {
+        let moved: StateEdit = |cluster| {
+            cluster.edit(ObjectKind::Pv, "pvc-1")["spec"]["csi"]["volumeHandle"] =
+                "node-2/fast-1/pvc-1".into();
+        };
+        assert_eq!(plan_after(&[FILE_COPY, moved, NEWER_IMAGE]), [FORGET_LINE]);
     }
 }
