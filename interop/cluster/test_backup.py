@@ -200,6 +200,35 @@ def test_a_backup_succeeds_on_a_slow_link(operator, slow_link, pytestconfig, rat
         archive.unlink()
 
 
+def test_an_unsafe_pool_fails_a_backup_and_a_restore_at_once_with_the_cause(operator, old_archive, afterwards):
+    pool = cluster.WORK / "unsafe"
+    shell(f"mount --mkdir -t tmpfs tmpfs {pool}")
+    afterwards.callback(shell, f"umount --lazy {pool}")
+    values = f"--set=pools.unsafe={pool},storageClasses.unsafe.pool=unsafe"
+    loop.upgrade(values)
+    afterwards.callback(loop.upgrade)
+    create_data("unsafe")
+    # The last value counts.
+    options = [values, *loop.OPTIONS, "--set=allowUnsafeFilesystem=false"]
+    cluster.helm("upgrade", "loop", loop.CHART, "--namespace=kube-system", *options)
+
+    restore = f"{RESTORE.replace('default/data', 'default/other')} --class=unsafe"
+    for command in (BACK_UP, restore, f"{restore} --node={NODE}"):
+        output = operator.run(f"{command} --timeout=90s", 1)
+        assert "is on tmpfs" in output and "cannot help" in output and "timed out" not in output
+        assert objects() == ONLY_THE_PVC
+    kubectl("delete pvc data")
+    until("the volume is deleted", lambda: not policies(), 60)
+
+
+def test_an_error_that_may_pass_is_printed_once_while_the_script_keeps_waiting(operator):
+    create_data()
+    output = operator.run(f"{BACK_UP} --image=local.invalid/missing:1 --timeout=15s", 1)
+    errors = [line for line in output.splitlines() if line.startswith("pod/")]
+    assert any("local.invalid/missing" in line for line in errors) and len(set(errors)) == len(errors)
+    assert "timed out" in output
+
+
 def test_a_cut_stream_is_not_blamed_on_free_space(operator):
     create_data()
     for code in (0, 1):

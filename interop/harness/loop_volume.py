@@ -173,8 +173,8 @@ class Operator:
         print(f"failing {len(requests)} requests")
         for request in [None, *requests]:
             with self.hook(f"failing={request and request.name}\n{NUMBER}{REPLAY}"):
-                # The script repeats a failed dry run of a PVC, which is no check.
-                if request and "--dry-run" in request.read_text():
+                # The script repeats a failed dry run of a PVC, which is no check. It reads errors only to show them.
+                if request and any(word in request.read_text() for word in ("--dry-run", "message}")):
                     continue
                 ended = self.attempt(start)
             expect(bool(ended.returncode) == bool(request), f"{request and request.read_text()}: {ended.stdout}")
