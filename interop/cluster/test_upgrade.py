@@ -5,7 +5,6 @@ import pytest
 from harness import cluster, loop
 from harness.build import RELEASES
 from harness.cluster import kubectl, until
-from harness.loop import RELEASE_OPTIONS
 from harness.objects import capacities
 from harness.processes import BUILT
 from harness.workloads import COUNT, RESTORE, create, execute, grow, numbers, take_snapshot, wait_until_ready
@@ -45,7 +44,7 @@ def install(release: str) -> None:
     cluster.import_image(driver, PROGRAMS, built=BUILT / release)
 
     loop.uninstall()
-    options = ["--namespace=kube-system", f"--set=images.driver={driver}", *RELEASE_OPTIONS]
+    options = ["--namespace=kube-system", f"--set=images.driver={driver}", *loop.OPTIONS]
     cluster.helm("install", "loop", released, *options)
 
 

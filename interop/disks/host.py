@@ -124,9 +124,7 @@ class Host:
         """Starts the driver, and returns whether it responds to GetPluginInfo in time."""
         values = [f"kubeletDir={KUBELET}", f"dataDir={ROOT / self.pools['default']}", *self.values]
         values += [f"pools.{name}={ROOT / path}" for name, path in self.pools.items() if name != "default"]
-        # The chart of 7a94edef refuses the value, and its driver accepts any filesystem.
-        has_value = "allowUnsafeFilesystem" in (self.version.chart / "values.yaml").read_text()
-        if self.allows_unsafe_filesystems and has_value:
+        if self.allows_unsafe_filesystems:
             values.append("allowUnsafeFilesystem=true")
         with suppress(OSError):
             (KUBELET / "plugins_registry").mkdir(parents=True, exist_ok=True)

@@ -13,9 +13,8 @@ NAME = "loop.csi.internal"
 OLDEST_KUBERNETES = "1.24"
 CHART = INTEROP.parent / "deploy/charts/csi-driver-loop"
 # The machine's disk may have less space than volumes should leave free.
-RELEASE_OPTIONS = ["--set=keepFree=0", "--wait", "--timeout=60s"]
-# The additional nodes have their default pools on tmpfs. The chart of 7a94edef lacks the value.
-OPTIONS = ["--set=allowUnsafeFilesystem=true", *RELEASE_OPTIONS]
+# The additional nodes have their default pools on tmpfs.
+OPTIONS = ["--set=allowUnsafeFilesystem=true", "--set=keepFree=0", "--wait", "--timeout=60s"]
 WITH_SNAPSHOTS = "--api-versions=snapshot.storage.k8s.io/v1"
 DISTRIBUTED = " --enable-distributed-snapshotting"
 # Root cannot grow a mounted ext4 on every machine that runs tests.
