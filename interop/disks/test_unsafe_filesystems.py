@@ -81,6 +81,7 @@ def test_the_chart_value_allows_volumes_snapshots_and_expansion_in_an_unsafe_poo
     node.client.mount(raw)
     node.client.expand(raw, 32 * MIB)
     assert "allowUnsafeFilesystem" not in node.log.read_text()
+    assert node.gauge("unsafe", "default") == 0
 
 
 @WITH_SPACE
@@ -97,6 +98,7 @@ def test_existing_volumes_of_an_unsafe_pool_work_and_can_leave_but_get_no_snapsh
     node.allows_unsafe_filesystems = False
     node.restart()
     node.wait_until_all_are_ready()
+    assert [node.gauge("unsafe", pool) for pool in ("old", "new")] == [1, 0]
 
     # Kubernetes may not have received the responses.
     node.client.create(volume)

@@ -296,6 +296,29 @@ tests:
               summary: A pool of csi-driver-loop is down.
               description: Pool fast on a has the state missing. Check its disk, and the driver's log.
 
+  - name: an unsafe pool that has volumes, unless the risk is accepted
+    interval: 1m
+    input_series:
+      - {series: 'csi_loop_pool_unsafe{job="loop", instance="a", pool="btrfs"}', values: 1x1}
+      - {series: 'csi_loop_pool_volumes{job="loop", instance="a", pool="btrfs"}', values: 2x1}
+      - {series: 'csi_loop_pool_snapshots{job="loop", instance="a", pool="btrfs"}', values: 0x1}
+      - {series: 'csi_loop_pool_unsafe{job="loop", instance="a", pool="empty"}', values: 1x1}
+      - {series: 'csi_loop_pool_volumes{job="loop", instance="a", pool="empty"}', values: 0x1}
+      - {series: 'csi_loop_pool_snapshots{job="loop", instance="a", pool="empty"}', values: 0x1}
+      - {series: 'csi_loop_pool_unsafe{job="loop", instance="a", pool="accepted"}', values: 0x1}
+      - {series: 'csi_loop_pool_volumes{job="loop", instance="a", pool="accepted"}', values: 2x1}
+      - {series: 'csi_loop_pool_snapshots{job="loop", instance="a", pool="accepted"}', values: 1x1}
+    alert_rule_test:
+      - alertname: CSILoopPoolUnsafe
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: loop, instance: a, pool: btrfs}
+            exp_annotations:
+              summary: Volumes are on a filesystem that can lose them.
+              description: >-
+                Pool btrfs on a is on Btrfs, tmpfs, ramfs or an overlay.
+                Replace its disk, or accept the risk with the chart value allowUnsafeFilesystem=true.
+
   - name: a full disk is critical only with thin volumes
     interval: 1m
     input_series:

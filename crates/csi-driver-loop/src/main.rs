@@ -117,7 +117,7 @@ const EVERYDAY_FLAGS: [&str; 9] = [
 
 /// Serve local volumes as image files on the node's disk
 #[derive(Parser)]
-#[command(version, after_help = "Use --help to see all flags.", after_long_help = "")]
+#[command(version = env!("VERSION"), after_help = "Use --help to see all flags.", after_long_help = "")]
 struct Args {
     #[command(flatten)]
     csi: csi_controllers::Args<Local>,
@@ -197,6 +197,7 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 
 /// Opens the pools, and serves CSI calls until the process receives a signal to stop.
 async fn serve(mut args: Args) -> anyhow::Result<()> {
+    tracing::info!("starting csi-driver-loop {}", env!("VERSION"));
     #[cfg(target_env = "gnu")]
     tokio::spawn(memory::start_trimming());
     let options = &args.csi.plugin;

@@ -21,11 +21,16 @@ struct Gauge<T> {
     read: fn(&T) -> Option<u64>,
 }
 
-const POOL_GAUGES: [Gauge<PoolStatus>; 9] = [
+const POOL_GAUGES: [Gauge<PoolStatus>; 10] = [
     Gauge {
         name: "up",
         help: "Whether pods can write to the pool's volumes",
         read: |pool| Some(pool.health.state.is_up().into()),
+    },
+    Gauge {
+        name: "unsafe",
+        help: "Whether the pool's filesystem can lose volumes, and the user has not accepted that",
+        read: |pool| Some(pool.open_pool.as_ref()?.check_filesystem_is_allowed().is_err().into()),
     },
     Gauge {
         name: "size_bytes",

@@ -24,6 +24,23 @@ fn the_short_help_of_each_command_fits_on_one_screen() {
 }
 
 #[tokio::test]
+async fn the_version_and_the_first_log_line_have_the_commit() {
+    let version = run(DRIVER, &["--version"]);
+    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+    // A source archive has no commit.
+    if std::path::Path::new(repository).join(".git").exists() {
+        let (_, commit) = version.split_once(" (").expect(&version);
+        assert!(commit.chars().take(7).all(|digit| digit.is_ascii_hexdigit()), "{version}");
+    }
+    let temp_dir = temp_dir();
+    let data_dir = temp_dir.path().join("data");
+    let node = TestNode::spawn(temp_dir, data_dir, &[]);
+    node.wait_until_ready().await;
+    let log = node.log();
+    assert!(log.lines().next().unwrap().ends_with(version.trim()), "{log}");
+}
+
+#[tokio::test]
 async fn the_flags_verbose_and_quiet_set_the_log_level() {
     for (flags, expected) in
         [(&["-q"][..], [false, false]), (&[], [true, false]), (&["-v"], [true, true])]

@@ -170,6 +170,17 @@ fn doctor_command_finds_no_problem_if_var_lib_kubelet_is_a_symlink_to_the_real_k
 }
 
 #[test]
+fn an_empty_plugin_directory_does_not_prove_that_a_driver_has_run() {
+    let host = FakeHost::new(KUBELET_ROOT);
+    let directory = host.path(&format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}"));
+    fs::create_dir_all(&directory).unwrap();
+    let output = host.run_doctor(DRIVER_NAME);
+    assert!(output.code == 1 && !output.stdout.contains("ran here"), "{output:#?}");
+    fs::write(format!("{directory}/state"), "").unwrap();
+    host.run_doctor(DRIVER_NAME).assert_exit(1, &["ran here before"]);
+}
+
+#[test]
 fn doctor_command_reports_a_driver_that_does_not_respond() {
     let host = FakeHost::new(KUBELET_ROOT);
     fs::create_dir_all(host.path(&format!("{KUBELET_ROOT}/plugins/{DRIVER_NAME}"))).unwrap();

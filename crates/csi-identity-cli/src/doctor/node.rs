@@ -312,11 +312,14 @@ fn find_registrars(
 }
 
 /// Returns the name and the age, in whole seconds, of each entry in the kubelet's `plugins`
-/// directory.
+/// directory. An empty directory is left out, because the kubelet creates it before a pod starts.
 fn plugin_directories(plugins: &Path, view: &FilesystemView) -> Vec<PluginDirectory> {
     let mut directories = Vec::new();
     for entry in view.list(plugins) {
         let Ok(handle) = view.find(&entry.path) else { continue };
+        if view.list(&entry.path).is_empty() {
+            continue;
+        }
         let age = handle.modified.elapsed().unwrap_or_default();
         if let Some(name) = entry.path.file_name().and_then(|name| name.to_str()) {
             let age = Duration::from_secs(age.as_secs());

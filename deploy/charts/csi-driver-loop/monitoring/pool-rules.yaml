@@ -15,6 +15,18 @@ groups:
             {{ range printf "csi_loop_pool_state{job=%q, instance=%q, pool=%q} == 1" $labels.job $labels.instance $labels.pool | query }}{{ .Labels.state }}{{ end }}.
             Check its disk, and the driver's log.
 
+      - alert: CSILoopPoolUnsafe
+        expr: >-
+          csi_loop_pool_unsafe{job=~".+"} == 1
+          and csi_loop_pool_volumes{job=~".+"} + csi_loop_pool_snapshots{job=~".+"} > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Volumes are on a filesystem that can lose them.
+          description: >-
+            Pool {{ $labels.pool }} on {{ or $labels.node $labels.instance }} is on Btrfs, tmpfs, ramfs or an overlay.
+            Replace its disk, or accept the risk with the chart value allowUnsafeFilesystem=true.
+
       # Volumes may take a whole disk, if the kubelet does not use that disk and all their writes fit.
       - alert: CSILoopDiskNearlyFull
         expr: >-

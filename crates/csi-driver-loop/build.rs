@@ -1,0 +1,1 @@
+../csi-identity-cli/build.rs
