@@ -23,10 +23,10 @@ PAGE = """\
 `interop/bench --manifests` measures `switch` and `verify --manifests`, with no comparison. Each input has a driver and many
 more objects. It is measured at {factor} times its first size too, where it may take at most {limit} times the CPU time.
 
-| input | larger size | command | CPU time | growth of the CPU time | peak memory |
-| --- | --- | --- | --- | --- | --- |
+| input | larger size | CPU seconds | growth of the CPU time | peak memory, MB |
+| --- | --- | --- | --- | --- |
 {rows}
-Each figure is the lowest of {rounds} runs.
+Each cell shows `switch`, then `verify`, as the lowest of {rounds} runs.
 """
 
 
@@ -103,15 +103,15 @@ def measure(ours: Path) -> str:
         for name, (generate, count) in INPUTS.items():
             small.write_text(f"{DRIVER}---\n{generate(count)}")
             large.write_text(f"{DRIVER}---\n{generate(FACTOR * count)}")
+            figures: list[tuple[str, str, str]] = []
             for command in COMMANDS:
                 rounds = [[cost(ours, command, file) for file in (small, large)] for _ in range(ROUNDS)]
                 first, second = (Cost(*map(min, zip(*side))) for side in zip(*rounds))
                 growth = second.seconds / first.seconds
                 is_above_limit |= growth > GROWTH_LIMIT
-                rows += (
-                    f"| {name} | {large.stat().st_size / 1e6:.1f} MB | `{command[0]}` | {second.seconds:.2f} s "
-                    f"| {growth:.1f} times | {second.megabytes:.0f} MB |\n"
-                )
+                figures.append((f"{second.seconds:.2f}", f"{growth:.1f}", f"{second.megabytes:.0f}"))
+            cells = " | ".join(map(" / ".join, zip(*figures)))
+            rows += f"| {name} | {large.stat().st_size / 1e6:.1f} MB | {cells} |\n"
     if is_above_limit:
         raise Failure(f"a figure is above its limit:\n{rows}")
     return PAGE.format(rows=rows, factor=FACTOR, limit=GROWTH_LIMIT, rounds=ROUNDS)
