@@ -6,7 +6,7 @@ use std::process::Command;
 fn main() {
     let mut version = std::env::var("CARGO_PKG_VERSION").unwrap_or_default();
     // If the crate was unpacked inside another Git repository, that repository's commit is wrong.
-    if Path::new("../../.git").exists() {
+    if Path::new("../../.git").try_exists().unwrap_or(false) {
         if let Some(commit) = git(&["rev-parse", "--short", "HEAD"]).or_else(logged_commit) {
             version += &format!(" ({commit})");
         }

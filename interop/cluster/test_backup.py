@@ -215,7 +215,7 @@ def test_an_unsafe_pool_fails_a_backup_and_a_restore_at_once_with_the_cause(oper
     restore = f"{RESTORE.replace('default/data', 'default/other')} --class=unsafe"
     for command in (BACK_UP, restore, f"{restore} --node={NODE}"):
         output = operator.run(f"{command} --timeout=90s", 1)
-        assert "is on tmpfs" in output and "cannot help" in output and "timed out" not in output
+        assert "is on tmpfs" in output and "stopped waiting" in output and "timed out" not in output
         assert objects() == ONLY_THE_PVC
     kubectl("delete pvc data")
     until("the volume is deleted", lambda: not policies(), 60)

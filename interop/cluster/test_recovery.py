@@ -329,7 +329,7 @@ def test_a_copy_by_rsync_moves_only_when_its_last_pass_is_complete():
 
     def expect_refusal():
         offer_copy()
-        assert "again with their times" in run(move, code=1)
+        assert "again with its time" in run(move, code=1)
         assert volume_of("data") == before and len(missing_disks(SECOND.name)) == 1
         copy.shell(f"umount --lazy {copy.dir}")
         restart_driver(THIRD.name)

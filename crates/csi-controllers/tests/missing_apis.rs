@@ -73,7 +73,7 @@ async fn a_broken_snapshot_api_fires_only_the_snapshotters_alert_and_passes_the_
             cluster.options.cluster.as_mut().unwrap().leader_election = has_leases;
             match gateway {
                 Some(path) => {
-                    cluster.dialer = cluster.api.gateway_dialer(path, NotFoundForm::Status)
+                    cluster.dialer = cluster.api.gateway_dialer(path, NotFoundForm::Status);
                 }
                 None => fail_with_500(&cluster.api, "GET volumesnapshotcontents"),
             }

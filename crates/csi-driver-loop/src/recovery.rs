@@ -19,6 +19,7 @@
 
 mod cluster_state;
 mod collect;
+mod copy_refusals;
 mod delete_lost_volumes;
 mod kubectl;
 mod move_volumes;

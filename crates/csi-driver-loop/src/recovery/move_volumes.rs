@@ -8,17 +8,17 @@
 //! 4. The PV is deleted, and is created again with the new ID and node.
 //! 5. The ConfigMap is deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
 use super::cluster_state::{
     ClusterState, InterruptedMove, ListedImage, LocatedImage, MOVE_DATA_KEY, MOVE_LABEL, NodeDriver,
 };
+use super::copy_refusals::Refusals;
 use super::object::{ApiObject, MANAGED_BY, ObjectKind, SELECTED_NODE, image_name};
 use super::plan::{Change, Plan, Step};
 use crate::SCALING_WARNING;
-use crate::images::SizeAndTime;
 
 /// The annotation that stores the original reclaim policy of a PV. The command `move-volumes`
 /// temporarily sets the policy to Retain while it deletes and recreates the PV.
@@ -44,6 +44,8 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
         .chain(&deleted_pvs)
         .chain(cluster.of_this_driver(ObjectKind::SnapshotContent));
     let old_driver = cluster.driver_on(from);
+    let refusals = old_driver.map(|old_driver| Refusals::find(cluster, old_driver, &images));
+    let refusals = refusals.unwrap_or_default();
     let mut is_old_disk_needed = false;
     for object in objects.filter(|object| object.node() == from) {
         let subject = cluster.bound_object(object).unwrap_or(object).key();
@@ -64,9 +66,7 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
         }
         let target = LocatedImage::single_usable_copy(copies, &cluster.driver);
         let change = target.and_then(|target| {
-            if let Some(old_driver) = old_driver {
-                check_is_current(target, old_driver)?;
-            }
+            refusals.check(target)?;
             match object.kind {
                 ObjectKind::Pv => move_volume(cluster, object, target),
                 _ => Ok(move_snapshot(object, target)),
@@ -86,7 +86,7 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
     }
 
     if !is_old_disk_needed && let Some(old_driver) = old_driver {
-        forget_moved_disks(cluster, old_driver, &images, &mut plan);
+        forget_moved_disks(old_driver, &images, &refusals, &mut plan);
     }
     if plan.changes.is_empty() && plan.skipped.is_empty() {
         plan.notes.push(format!("no other node has an image of a PV or snapshot of {from}"));
@@ -120,56 +120,20 @@ fn resume_interrupted_moves(cluster: &ClusterState, from: &str, plan: &mut Plan)
     deleted_pvs
 }
 
-/// Fails if a copy of an image may differ from the image that the node of `old_driver` had.
-fn check_is_current(copy: LocatedImage<'_>, old_driver: &NodeDriver) -> Result<(), String> {
-    let NodeDriver { pod: old_pod, listing } = old_driver;
-    let location = copy.describe_location();
-    let (Some(absent_images), Some(modified)) = (&listing.absent_images, copy.image.modified)
-    else {
-        return Err(format!(
-            "cannot tell whether its image in {location} is up to date; the drivers on both nodes \
-             need the same version as this command"
-        ));
-    };
-    let name = image_name(&copy.image.id);
-    let size_and_time = SizeAndTime { size: copy.image.size, modified };
-    for original in absent_images.iter().filter(|original| original.name == name) {
-        let generation = copy.image.arrived_with.as_ref();
-        let Some(reason) = original.outdated_reason(size_and_time, generation) else { continue };
-        let command = match &original.missing_disk {
-            Some(disk) => format!("forget-disk {disk}"),
-            None => format!("confirm-disk {}", original.pool),
-        };
-        return Err(format!(
-            "its image in {location} {reason}; mount the disk of pool {} of {} there, or copy all its \
-             files again with their times, as `rsync -a` does; if that disk is lost, run \
-             `csi-driver-loop {command}` in the pod {} to accept the copy",
-            original.pool, old_pod.node, old_pod.name
-        ));
-    }
-    Ok(())
-}
-
 /// Adds a step to `plan` for each disk that has moved away from the node of `old_driver`, if other
 /// nodes have a current copy of each image of the disk. The step runs the command `forget-disk`, so
 /// that the old node stops waiting for the disk.
 fn forget_moved_disks(
-    cluster: &ClusterState,
     old_driver: &NodeDriver,
     images: &BTreeMap<&str, Vec<LocatedImage<'_>>>,
+    refusals: &Refusals<'_>,
     plan: &mut Plan,
 ) {
     let old_node = &old_driver.pod.node;
-    // After an earlier run has moved a PV, its pod may have changed the image.
-    let moved_ids: BTreeSet<_> =
-        cluster.of_this_driver(ObjectKind::Pv).map(ApiObject::handle).collect();
     let has_moved = |id: &String| {
         let copies = images.get(image_name(id));
-        let is_current_elsewhere = |copy: &LocatedImage<'_>| {
-            copy.pod.node != *old_node
-                && (moved_ids.contains(&*copy.image.id)
-                    || check_is_current(*copy, old_driver).is_ok())
-        };
+        let is_current_elsewhere =
+            |copy: &LocatedImage<'_>| copy.pod.node != *old_node && refusals.check(*copy).is_ok();
         copies.is_some_and(|copies| copies.iter().all(is_current_elsewhere))
     };
     for disk in &old_driver.listing.missing_disks {
@@ -479,7 +443,7 @@ mod tests {
                 "`csi-driver-loop forget-disk fast-1` in the pod loop-node-1",
             ),
             (&[FILE_COPY, OLDER_IMAGE], "another size or modification time"),
-            (&[FILE_COPY, NEWER_IMAGE], "again with their times, as `rsync -a` does"),
+            (&[FILE_COPY, NEWER_IMAGE], "again with its time, as `rsync -a` does"),
             (&[NO_GENERATION, NEWER_IMAGE], "another size or modification time"),
             (&[FILE_COPY, |cluster| copy(cluster).size = 4096], "another size"),
             (&[FILE_COPY, |cluster| copy(cluster).size = 1 << 30], "another size"),
@@ -521,6 +485,17 @@ mod tests {
         }
         let deleted_node: StateEdit = |cluster| cluster.remove_node("node-1");
         assert_eq!(plan_after(&[FILE_COPY, OLDER_GENERATION, deleted_node]), [MOVE_LINE]);
+    }
+
+    #[test]
+    fn no_volume_moves_to_a_pool_with_an_outdated_image_because_a_new_copy_would_overwrite_it() {
+        let lines = plan_after(&[FILE_COPY, NEWER_IMAGE, |cluster| {
+            cluster.add_bound_pvc("node-1/fast-1/pvc-2", "logs");
+            cluster.add_image("node-2/fast-1/pvc-2", "default/logs");
+        }]);
+        assert_eq!(lines[0], "nothing to change");
+        let expected = "skip PVC default/logs: pool default of node-2 has a doubtful copy of pvc-1";
+        assert!(lines[2].starts_with(expected), "{lines:?}");
     }
 
     #[test]

@@ -97,10 +97,10 @@ impl ValueBuilder {
             Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
                 self.open_brackets = self.open_brackets.saturating_sub(1);
             }
-            Event::Anchor { name, .. } => {
-                if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) {
-                    return Err("expected only letters, digits, - and _ in the name of an anchor");
-                }
+            Event::Anchor { name, .. }
+                if name.contains(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)) =>
+            {
+                return Err("expected only letters, digits, - and _ in the name of an anchor");
             }
             Event::Scalar { value, style, .. }
                 if style.is_plain() && !style.is_omitted() && self.open_brackets > 0 =>
