@@ -17,7 +17,7 @@ from harness.workloads import create, wait_until_ready
 
 pytestmark = pytest.mark.needs_kubernetes("1.25", reason="the CRDs of group snapshots")
 CRDS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
-GROUPS = "groupsnapshot.storage.k8s.io"
+SNAPSHOTS, GROUPS = "snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"
 LOG = cluster.LOGS / "broken-apis"
 PORT = 21809
 # The encoded entries of ControllerGetCapabilities
@@ -75,7 +75,7 @@ def test_status_reports_although_the_conversion_webhook_of_group_snapshots_is_do
     loop.start_snapshot_controller()
     crd = api(f"{CRDS}/volumegroupsnapshotcontents.{GROUPS}")
     [stored] = [version["name"] for version in crd["spec"]["versions"] if version["storage"]]
-    api(f"/apis/{GROUPS}/{stored}/volumegroupsnapshotcontents", group_content("other.example.org"))
+    add(f"{GROUPS}/{stored}", "VolumeGroupSnapshotContent", group_content("other.example.org"))
     webhook = {"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1/convert"}}
     change_crd(crd["metadata"]["name"], conversion={"strategy": "Webhook", "webhook": webhook})
     assert stored != "v1", "`status` reads v1, which then needs no conversion"
@@ -98,10 +98,8 @@ def test_the_snapshotter_follows_group_snapshots_from_v1beta2_to_v1(start):
         until(f"{served} is served", lambda: f'{GROUPS}/{served}"' in kubectl(f"get --raw /apis/{GROUPS}"))
 
     def expect_attempt(version, content_name):
-        content = group_content(NAME) | {"apiVersion": f"{GROUPS}/{version}", "kind": "VolumeGroupSnapshotContent"}
-        content["metadata"]["name"] = content_name
+        add(f"{GROUPS}/{version}", "VolumeGroupSnapshotContent", group_content(NAME, content_name))
         path = f"/apis/{GROUPS}/{version}/volumegroupsnapshotcontents"
-        api(path, content)
         # This driver has no group snapshots, and only a snapshotter that reads the content can say so.
         until("the content has a status", lambda: "does not support" in json.dumps(api(f"{path}/{content_name}")), 90)
 
@@ -119,8 +117,8 @@ def test_capabilities_that_the_driver_has_omitted_at_first_are_used(start, after
     create("data", "scripted", "1Gi")
     wait_until_ready("data")
     [volume] = [path.name for path in DIR.glob("volumes/*") if path.name == get("data")["spec"]["volumeName"]]
-    api("/apis/snapshot.storage.k8s.io/v1/volumesnapshotclasses", snapshot_class())
-    api(CONTENTS, content(NAME, volume))
+    add(f"{SNAPSHOTS}/v1", "VolumeSnapshotClass", snapshot_class())
+    add(f"{SNAPSHOTS}/v1", "VolumeSnapshotContent", content(NAME, volume))
     until("the snapshot is refused", lambda: "does not support snapshots" in json.dumps(api(f"{CONTENTS}/monday")), 60)
     omitted.remove(CREATE_DELETE_SNAPSHOT)
     until("the snapshot is ready", lambda: api(f"{CONTENTS}/monday")["status"]["readyToUse"], 60)
@@ -143,7 +141,7 @@ def serve_without_capabilities(omitted, afterwards):
                 try:
                     response = channel.unary_unary(method)(request, timeout=30)
                 except grpc.RpcError as error:
-                    context.abort(error.code(), error.details())
+                    return context.abort(error.code(), error.details())
                 for entry in omitted if method.endswith("/ControllerGetCapabilities") else []:
                     response = response.replace(entry, b"")
                 return response
@@ -164,9 +162,8 @@ def store_content_in_a_removed_version():
     versions = api(f"{CRDS}/{name}")["spec"]["versions"]
     [current] = [version for version in versions if version["storage"]]
     change_crd(name, versions=[current | {"storage": False}, current | {"name": "v1alpha1"}])
-    old_api = "/apis/snapshot.storage.k8s.io/v1alpha1"
     until("v1alpha1 is served", lambda: "v1alpha1" in kubectl("get --raw /apis/snapshot.storage.k8s.io"))
-    api(f"{old_api}/volumesnapshotcontents", content("other.example.org", "volume"))
+    add(f"{SNAPSHOTS}/v1alpha1", "VolumeSnapshotContent", content("other.example.org", "volume"))
     change_crd(name, versions=[current, current | {"name": "v1alpha1", "storage": False}])
     patch = json.dumps({"status": {"storedVersions": ["v1"]}})
     kubectl(f"patch crd {name} --subresource=status --type=merge --patch '{patch}'")
@@ -175,6 +172,10 @@ def store_content_in_a_removed_version():
 
 def change_crd(name, **spec):
     kubectl(f"patch crd {name} --type=merge --patch-file=/dev/stdin", input=json.dumps({"spec": spec}))
+
+
+def add(version, kind, fields):
+    kubectl("create -f -", input=json.dumps({"apiVersion": version, "kind": kind} | fields))
 
 
 def snapshot_class():
@@ -187,10 +188,10 @@ def content(driver, volume):
     return {"metadata": {"name": "monday"}, "spec": spec | {"volumeSnapshotClassName": "scripted"}}
 
 
-def group_content(driver):
+def group_content(driver, name="monday"):
     spec = {"driver": driver, "deletionPolicy": "Retain", "source": {"volumeHandles": ["volume"]}}
     spec["volumeGroupSnapshotRef"] = {"namespace": "default", "name": "monday", "uid": "1"}
-    return {"metadata": {"name": "monday"}, "spec": spec}
+    return {"metadata": {"name": name}, "spec": spec}
 
 
 def read(path):
