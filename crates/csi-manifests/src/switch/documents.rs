@@ -165,7 +165,9 @@ impl Document {
             )));
         }
         let is_header = |line: &&str| {
-            line.starts_with('#') || line.starts_with("---#") || ["", "---"].contains(&line.trim())
+            // JSON may start with a line of tabs, which YAML refuses.
+            let is_blank = line.trim_matches([' ', '\r', '\n']).is_empty();
+            is_blank || line.starts_with('#') || line.starts_with("---#") || line.trim() == "---"
         };
         self.text = self.text.split_inclusive(['\n', '\r']).take_while(is_header).collect();
         let is_list = !self.root.is_null();
