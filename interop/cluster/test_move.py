@@ -250,7 +250,9 @@ def test_the_pvc_comes_back_after_a_closed_pipe_although_its_owner_is_gone(opera
     uid = kubectl("create configmap owner -o jsonpath={.metadata.uid}")
     owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid}
     kubectl(f"patch pvc data --patch '{json.dumps({'metadata': {'ownerReferences': [owner]}})}'")
-    reader = 'while read -r line; do [[ $line != "creating a volume"* ]] || break; done'
+    # The rehearsal starts a pod too. Closed earlier, the pipe could break at a warning, before the owner is deleted.
+    read_until = 'while read -r line; do [[ $line != "{}"* ]] || break; done'.format
+    reader = f"({read_until('creating a volume')}; {read_until('starting the pod')})"
     with operator.before("state: unverified", "real delete configmap owner >/dev/null"):
         operator.shell(f"set -o pipefail; ./loop-volume {MOVE} 2>&1 | {reader}", 1)
     assert policies() == {old: "Delete"} and pv() == old
