@@ -28,7 +28,7 @@ class State(NamedTuple):
 
 CHECK = {"checks": [{"name": "device", "path": "/dev/csi-identity-interop"}]}
 STATES = {
-    "ready": State("ready", {}, 0, "0a020801", "ready=true", "starts"),
+    "ready": State("ready", {"checks": []}, 0, "0a020801", "ready=true", "starts"),
     "starting": State("starting", CHECK, 0, "0a00", "ready=false", "waits"),
     "error": State(
         "starting, and configured with `while_starting: error`",
