@@ -19,7 +19,7 @@
 #
 # Each image has our license and the notices of the linked libraries in /licenses.
 
-FROM rust:1.95-slim-bookworm@sha256:d7482085ff5b415f84dba5647ae71606650bdef00db7aeb69f4b3d170c3e4082 AS source
+FROM rust:1.100-slim-bookworm@sha256:7c7d4eb4d05b7781187a327809466cfddf29753f6defdc3d19a0e291951b7a37 AS source
 WORKDIR /source
 COPY . .
 

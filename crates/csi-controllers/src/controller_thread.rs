@@ -6,7 +6,6 @@
 //! CSINode, and remove the startup taint. After a panic or an error, the thread starts all three
 //! again in a new Tokio runtime.
 
-use std::convert::Infallible;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -295,19 +294,19 @@ async fn run_until_stopped(
         run_supervisor(config, server, monitor, metrics, plugin, stop.clone()).await
     };
     tokio::select! {
-        never = keep_probing(config, monitor) => match never {},
+        never = keep_probing(config, monitor) => never,
         result = try_join(Box::pin(node_status), Box::pin(controllers)) => result.map(drop),
     }
 }
 
 /// Calls the driver's Probe periodically while `--gate-on-readiness`, `--publish-identity` or
 /// `--startup-taint` is set.
-async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> Infallible {
+async fn keep_probing(config: &ResolvedConfig, monitor: &Monitor) -> ! {
     let mut gate_changes = config.gate_on_readiness.subscribe();
     let mut identity_changes = config.identity_options.subscribe();
     loop {
         tokio::select! {
-            never = monitor.keep_probing(config.settings.probe_interval), if config.needs_probes() => match never {},
+            never = monitor.keep_probing(config.settings.probe_interval), if config.needs_probes() => never,
             _ = gate_changes.changed() => {}
             _ = identity_changes.changed() => {}
         }
@@ -415,7 +414,7 @@ async fn run_supervisor(
         metrics,
     };
     tokio::select! {
-        never = track_driver => match never {},
+        never = track_driver => never,
         () = reporter.run_during(Box::pin(supervisor.run())) => Ok(()),
     }
 }

@@ -92,8 +92,8 @@ pub(crate) async fn run_node_status(
         let (sender, observed) = watch::channel(None);
         let mut publisher = IdentityPublisher::new(csi_node(), observed);
         tokio::select! {
-            never = observer::observe_identity(monitor, plugin_options, pod.as_deref(), sender) => match never {},
-            never = publisher.run() => match never {},
+            never = observer::observe_identity(monitor, plugin_options, pod.as_deref(), sender) => never,
+            never = publisher.run() => never,
             () = stopped() => publisher.remove_annotation().await,
         }
     };
@@ -106,7 +106,7 @@ pub(crate) async fn run_node_status(
         }
         let node = NodeObjectClient::new::<Node>(&client, &node);
         tokio::select! {
-            never = StartupTaintRemover { key, node, csi_node: csi_node(), monitor }.run() => match never {},
+            never = StartupTaintRemover { key, node, csi_node: csi_node(), monitor }.run() => never,
             () = stopped() => {}
         }
     };

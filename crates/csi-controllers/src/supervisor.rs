@@ -18,7 +18,6 @@
 //! `start` that fills its [`WorkQueue`](crate::runtime::queue::WorkQueue) from [`SharedWatches`].
 //! Then call `start` in [`ControllerSupervisor::run_controllers`].
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::slice;
 use std::sync::Arc;
@@ -114,7 +113,7 @@ impl ControllerSupervisor {
         // over from a stuck controller.
         let is_stuck = Notify::new();
         tokio::select! {
-            never = self.run_controllers(controllers, InFlightWork::default(), &is_stuck) => match never {},
+            never = self.run_controllers(controllers, InFlightWork::default(), &is_stuck) => never,
             () = self.wait_for_stop() => {}
         }
     }
@@ -137,7 +136,7 @@ impl ControllerSupervisor {
             let is_provisioner = *controller == Controller::Provisioner;
             let has_orphans = is_provisioner && self.provisioner.has_orphaned_volumes();
             tokio::select! {
-                never = self.finish_orphaned_volumes(&driver), if has_orphans => match never {},
+                never = self.finish_orphaned_volumes(&driver), if has_orphans => never,
                 () = candidate.acquire(&lease, |reason| stuck_detector.set_stuck_reason(controllers, reason)) => {}
                 () = driver_watch.wait_until_gone(&driver.name) => continue,
                 () = self.wait_for_stop() => return,
@@ -168,7 +167,7 @@ impl ControllerSupervisor {
                 () = candidate.keep_renewing(&handover_wanted) => None,
                 reason = drained => Some(reason),
                 () = drain_timed_out => return,
-                never = self.run_controllers(controllers, in_flight.clone(), &is_stuck) => match never {},
+                never = self.run_controllers(controllers, in_flight.clone(), &is_stuck) => never,
             };
             self.metrics.set_leader(&lease, false);
             if is_provisioner {
@@ -212,7 +211,7 @@ impl ControllerSupervisor {
     /// become the leader again.
     ///
     /// The new leader does not know about these volumes, so they would otherwise leak.
-    async fn finish_orphaned_volumes(&self, driver: &Arc<DriverInfo>) -> Infallible {
+    async fn finish_orphaned_volumes(&self, driver: &Arc<DriverInfo>) -> ! {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
         let mut watches = self.new_shared_watches(driver);
         let context = self.new_context(Controller::Provisioner, driver, InFlightWork::default());
@@ -227,7 +226,7 @@ impl ControllerSupervisor {
         controllers: &[Controller],
         in_flight: InFlightWork,
         is_stuck: &Notify,
-    ) -> Infallible {
+    ) -> ! {
         let Self { driver_watch, stuck_detector, .. } = self;
         loop {
             let driver = driver_watch.wait_for_matching_driver(|_| true).await;
@@ -261,8 +260,8 @@ impl ControllerSupervisor {
                 in_flight.drain().await;
             };
             tokio::select! {
-                never = watches.run() => match never {},
-                never = stuck_detector.monitor_watches(controllers, &session, is_stuck) => match never {},
+                never = watches.run() => never,
+                never = stuck_detector.monitor_watches(controllers, &session, is_stuck) => never,
                 () = driver_changed => tracing::info!("the driver has changed"),
             }
         }

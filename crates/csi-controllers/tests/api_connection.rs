@@ -1,6 +1,5 @@
 //! Tests the API client's credentials, certificates and timeouts against a server with real TLS.
 
-use std::convert::Infallible;
 use std::fs;
 use std::future::pending;
 use std::path::PathBuf;
@@ -237,7 +236,7 @@ async fn serve_connection(
         };
         let response = response_for(&request);
         requests.lock().push(request);
-        async { Ok::<_, Infallible>(response) }
+        async { Ok::<_, !>(response) }
     });
     let builder = auto::Builder::new(TokioExecutor::new());
     let mut served = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
@@ -252,7 +251,7 @@ async fn serve_connection(
 /// and URI, the response succeeds, fails, stalls or never ends.
 fn response_for(request: &RecordedRequest) -> Response<Body> {
     let stalling_after = |first_chunk| {
-        let chunks = stream::iter([Ok::<_, Infallible>(first_chunk)]).chain(stream::pending());
+        let chunks = stream::iter([Ok::<_, !>(first_chunk)]).chain(stream::pending());
         Body::from_stream(chunks)
     };
     let uri = &request.uri;
@@ -265,7 +264,7 @@ fn response_for(request: &RecordedRequest) -> Response<Body> {
     } else if uri.contains("csi-identity-check") {
         (500, Body::empty())
     } else if uri.contains("secrets") {
-        let megabyte = Ok::<_, Infallible>(Bytes::from(vec![b' '; 1 << 20]));
+        let megabyte = Ok::<_, !>(Bytes::from(vec![b' '; 1 << 20]));
         (200, Body::from_stream(stream::repeat(megabyte)))
     } else if uri.contains("persistentvolumeclaims") {
         (200, Body::from(r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#))

@@ -8,7 +8,6 @@
 //! watch is `WATCH`, and the verb of a list is `GET`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -601,7 +600,7 @@ impl FakeApiServer {
                     changed.mark_unchanged();
                     match server.next_watch_step(&plural, &selector, &mut version, epoch) {
                         WatchStep::Send(event) => {
-                            let line = Ok::<_, Infallible>(format!("{event}\n"));
+                            let line = Ok::<_, !>(format!("{event}\n"));
                             return Some((line, (server, changed, version)));
                         }
                         WatchStep::Wait => {

@@ -3,7 +3,6 @@
 //! The driver stays ready as long as it can read at least one pool.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ struct HealthReporter {
 }
 
 /// Reports the health of the pools once, and returns a future that updates the report every second.
-pub(crate) fn start(pools: PoolSet, plugin: &Plugin) -> impl Future<Output = Infallible> + use<> {
+pub(crate) fn start(pools: PoolSet, plugin: &Plugin) -> impl Future<Output = !> + use<> {
     let reported = Mutex::default();
     let reporter = Arc::new(HealthReporter { pools, readiness: plugin.readiness(), reported });
     reporter.update();

@@ -1,7 +1,6 @@
 //! Returns memory to the kernel after a burst of calls. By default, glibc keeps freed memory in a
 //! separate heap for each thread.
 
-use std::convert::Infallible;
 use std::ffi::c_int;
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ unsafe extern "C" {
 /// Limits glibc to one heap, and returns a future that regularly releases free pages to the kernel.
 ///
 /// Call this function before the process starts other threads.
-pub(crate) fn start_trimming() -> impl Future<Output = Infallible> {
+pub(crate) fn start_trimming() -> impl Future<Output = !> {
     mallopt(M_ARENA_MAX, 1);
     async {
         loop {

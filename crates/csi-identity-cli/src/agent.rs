@@ -11,7 +11,6 @@
 mod config;
 
 use std::any::TypeId;
-use std::convert::Infallible;
 use std::future::pending;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -100,7 +99,7 @@ impl AgentCommand {
         };
         let mut controllers = start_controllers(initial_flags).await?;
         let apply_config_changes = async {
-            let Some(config) = &mut config else { return pending::<Infallible>().await };
+            let Some(config) = &mut config else { pending::<!>().await };
             loop {
                 let settings = config.next_settings().await;
                 let new_flags = flags.clone().merge_config_file(&settings, is_registrar);
@@ -116,7 +115,7 @@ impl AgentCommand {
         };
         let result = tokio::select! {
             result = agent.run() => result,
-            never = apply_config_changes => match never {},
+            never = apply_config_changes => never,
         };
         controllers.stop().await;
         crate::into_exit_code(result)

@@ -14,7 +14,6 @@ mod network;
 #[cfg(feature = "https")]
 mod tls;
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -380,7 +379,7 @@ impl Check {
     /// Runs the check once per interval until the future is dropped. Calls `publish` with each
     /// result, but a change between passing and failing is published only after `failure_threshold`
     /// or `success_threshold` runs in a row.
-    async fn run(&self, mut publish: impl FnMut(CheckResult)) -> Infallible {
+    async fn run(&self, mut publish: impl FnMut(CheckResult)) -> ! {
         let locks: Vec<BlockingCallLock> =
             self.alternatives.iter().map(|_| BlockingCallLock::default()).collect();
         let mut streak = ResultStreak::default();

@@ -6,7 +6,6 @@ mod run;
 mod storage_service;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -290,7 +289,7 @@ impl Plugin {
     /// that tonic has generated.
     pub fn service<S>(mut self, service: S) -> Self
     where
-        S: tonic::codegen::Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+        S: tonic::codegen::Service<Request<Body>, Response = Response<Body>, Error = !>,
         S: NamedService + Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
     {

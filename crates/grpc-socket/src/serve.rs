@@ -6,7 +6,6 @@
 //! At shutdown, the listener is dropped first, which removes the socket. Running calls then get a
 //! grace period, and the remaining connections are aborted.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::pending;
 use std::io;
@@ -125,7 +124,7 @@ async fn serve_non_generic(
     let _guard = abort_connections.clone().drop_guard();
 
     let (connection_sender, incoming) = mpsc::channel(1);
-    let incoming = ReceiverStream::new(incoming).map(Ok::<_, Infallible>);
+    let incoming = ReceiverStream::new(incoming).map(Ok::<_, !>);
     // The server starts its graceful shutdown when `incoming` ends, so it needs no shutdown signal.
     let server = Server::builder()
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)

@@ -21,7 +21,6 @@ mod event_stream;
 mod session;
 mod streamed_list;
 
-use std::convert::Infallible;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +83,7 @@ pub(crate) struct WatchSpec<K> {
 impl<K: ApiObject> WatchSpec<K> {
     /// Runs the watch forever, and calls `listener` with each event. After an interruption or a
     /// resync, the listener also gets objects that have not changed.
-    pub(crate) async fn run(self, session: WatchSession, listener: WatchListener<K>) -> Infallible {
+    pub(crate) async fn run(self, session: WatchSession, listener: WatchListener<K>) -> ! {
         let mut watcher = self.start(session, listener);
         loop {
             watcher.run_once().await;

@@ -1,7 +1,6 @@
 //! Combines the driver's version, capabilities, readiness and registration state into its
 //! [`Identity`].
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use csi_identity::proto::csi::v1::PluginCapability;
@@ -45,7 +44,7 @@ pub(super) async fn observe_identity(
     plugin_options: &Options,
     pod: Option<&str>,
     observed: watch::Sender<Option<ObservedIdentity>>,
-) -> Infallible {
+) -> ! {
     let (sender, mut description) = watch::channel(None);
     let mut describing = Box::pin(keep_describing_plugin(monitor, plugin_options, sender));
     let mut probe_results = monitor.readiness();
@@ -111,7 +110,7 @@ async fn keep_describing_plugin(
     monitor: &Monitor,
     plugin_options: &Options,
     sender: watch::Sender<Option<PluginDescription>>,
-) -> Infallible {
+) -> ! {
     let mut backoff = Backoff::new(plugin_options.endpoint.clone());
     loop {
         let channel = Channel::new(plugin_options.endpoint.clone(), &ConnectOptions::default());

@@ -5,7 +5,6 @@
 //! keeps one watch open and writes nothing. A failed request causes one warning, and is retried
 //! with a backoff of up to 15 s.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -54,7 +53,7 @@ impl IdentityPublisher {
 
     /// Keeps the driver's annotation on the CSINode up to date forever. If the driver's name
     /// changes, removes the annotation for the old name.
-    pub(super) async fn run(&mut self) -> Infallible {
+    pub(super) async fn run(&mut self) -> ! {
         loop {
             let observed = self.observed.wait_for(Option::is_some).await.ok();
             let driver = observed.and_then(|observed| Some(observed.as_ref()?.driver.clone()));

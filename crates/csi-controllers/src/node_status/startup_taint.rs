@@ -6,7 +6,6 @@
 //! The Node stays watched after the removal. The Node gets the taint again when it is recreated,
 //! and some autoscalers add their taints after the kubelet has registered the Node.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use csi_identity::{Monitor, Readiness, RegistrationState};
@@ -44,7 +43,7 @@ struct CsiNodeWait {
 }
 
 impl StartupTaintRemover<'_> {
-    pub(super) async fn run(self) -> Infallible {
+    pub(super) async fn run(self) -> ! {
         let mut retry = RetryBackoff::new("remove the startup taint");
         let mut csi_node_wait = None;
         loop {

@@ -11,7 +11,6 @@ mod owner;
 mod published_objects;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -175,7 +174,7 @@ struct CapacityState<'a> {
 impl CapacityPublisher {
     /// Runs forever, and updates the CSIStorageCapacity objects periodically and whenever the free
     /// capacity may have changed. A failed update is retried with a backoff.
-    async fn run(&self) -> Infallible {
+    async fn run(&self) -> ! {
         let ControllerContext { config, capacity_changes, mut driver_watch, .. } =
             self.context.clone();
         let first_backoff = config.settings.retry_interval_start;

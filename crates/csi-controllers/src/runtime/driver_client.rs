@@ -10,7 +10,6 @@
 
 use std::any::type_name;
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::error::Error as _;
 use std::os::unix::fs::MetadataExt;
 use std::panic::AssertUnwindSafe;
@@ -241,7 +240,7 @@ impl DriverClient {
     /// The running calls are aborted only if the socket file was replaced, because otherwise the
     /// old connection is possibly just at its limit of HTTP/2 streams. HTTP/2 pings would be
     /// simpler, but drivers in Go close a connection that sends pings.
-    pub(crate) async fn keep_connected(&self) -> Infallible {
+    pub(crate) async fn keep_connected(&self) -> ! {
         let get_plugin_info = async |channel: &Channel| {
             let mut identity = IdentityClient::new(channel.clone());
             timeout(CONNECTION_CHECK_TIMEOUT, identity.get_plugin_info(GetPluginInfoRequest {}))
@@ -579,7 +578,7 @@ mod tests {
         };
         tokio::select! {
             result = replace_driver => panic!("{result:?}"),
-            never = client.keep_connected() => match never {},
+            never = client.keep_connected() => never,
             result = timeout(Duration::from_secs(45), calls) => assert!(result.unwrap().is_ok()),
         }
     }

@@ -24,7 +24,6 @@
 //! The controllers try to confirm the readiness only while the monitor reports a ready driver, so
 //! their calls end when the monitor notices a problem too. A confirmation signals a recovery.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -82,7 +81,7 @@ impl DriverWatch {
         driver_client: &'a DriverClient,
         config: &'a ResolvedConfig,
         monitor: &'a Monitor,
-    ) -> (Self, impl Future<Output = Infallible> + use<'a>) {
+    ) -> (Self, impl Future<Output = !> + use<'a>) {
         let (driver_sender, driver) = watch::channel(None);
         let (recovery_sender, recoveries) = watch::channel(());
         let (error_sender, describe_error) = watch::channel(Some(NO_RESPONSE_MESSAGE.to_owned()));
@@ -283,7 +282,7 @@ impl DriverWatch {
         monitor: &Monitor,
         confirmation_sender: watch::Sender<bool>,
         recovery_sender: watch::Sender<()>,
-    ) -> Infallible {
+    ) -> ! {
         loop {
             let connection_lost = self.confirm_with_retries(driver_client, config, monitor).await;
             confirmation_sender.send_replace(true);

@@ -7,7 +7,6 @@
 //! current [`HealthReport`]: one updates the outages and the pause, one updates the warnings about
 //! APIs, and one writes the report as an Event for `csi-identity status`.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -59,9 +58,9 @@ impl HealthReporter<'_> {
     pub(crate) async fn run_during(&self, controllers: impl Future<Output = ()>) {
         let (sender, reports) = watch::channel(HealthReport::default());
         tokio::select! {
-            never = self.keep_updating_report(&sender) => match never {},
-            never = self.keep_checking_api_versions(&sender) => match never {},
-            never = self.keep_publishing_report(reports) => match never {},
+            never = self.keep_updating_report(&sender) => never,
+            never = self.keep_checking_api_versions(&sender) => never,
+            never = self.keep_publishing_report(reports) => never,
             () = controllers => {}
         }
         if !sender.borrow().is_empty() {
@@ -71,7 +70,7 @@ impl HealthReporter<'_> {
 
     /// Checks every second whether driver calls keep failing, and whether the controllers are
     /// paused. Stores the result in `reports`, and logs when a problem begins or ends.
-    async fn keep_updating_report(&self, reports: &watch::Sender<HealthReport>) -> Infallible {
+    async fn keep_updating_report(&self, reports: &watch::Sender<HealthReport>) -> ! {
         let mut paused_since = None;
         loop {
             sleep(UPDATE_INTERVAL).await;
@@ -111,10 +110,7 @@ impl HealthReporter<'_> {
     ///
     /// A process that manages the volumes of one node checks only once, and writes no Event for
     /// these warnings. Otherwise thousands of nodes would repeat them.
-    async fn keep_checking_api_versions(
-        &self,
-        reports: &watch::Sender<HealthReport>,
-    ) -> Infallible {
+    async fn keep_checking_api_versions(&self, reports: &watch::Sender<HealthReport>) -> ! {
         loop {
             let driver = self.driver_watch.wait_for_matching_driver(|_| true).await;
             match outdated_apis::outdated_api_warnings(&self.client, self.config, &driver).await {
@@ -128,7 +124,7 @@ impl HealthReporter<'_> {
                 Err(error) => tracing::debug!("cannot read the API versions: {error}"),
             }
             if self.config.deployment == DeploymentMode::PerNode {
-                return pending().await;
+                pending::<!>().await;
             }
             sleep(DISCOVERY_INTERVAL).await;
         }
@@ -173,10 +169,7 @@ impl HealthReporter<'_> {
 
     /// Writes the controllers' problems to an Event whenever a problem begins or ends. While a
     /// problem lasts, refreshes the Event periodically, to show that this process still runs.
-    async fn keep_publishing_report(
-        &self,
-        mut reports: watch::Receiver<HealthReport>,
-    ) -> Infallible {
+    async fn keep_publishing_report(&self, mut reports: watch::Receiver<HealthReport>) -> ! {
         // A killed container may have left a report, so the first write clears that report unless
         // there is a new problem.
         tokio::select! {

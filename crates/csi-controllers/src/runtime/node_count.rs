@@ -3,7 +3,6 @@
 //! Work that any node could do is spread over a time that grows with the number of nodes, so that
 //! the load on the API server stays constant.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ impl NodeCount {
     pub(crate) fn start(
         client: Client,
         driver: Arc<DriverInfo>,
-    ) -> (Self, impl Future<Output = Infallible>) {
+    ) -> (Self, impl Future<Output = !>) {
         let (sender, receiver) = watch::channel(0);
         (Self(receiver), async move {
             let mut interval = FIRST_INTERVAL;

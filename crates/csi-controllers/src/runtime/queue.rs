@@ -15,7 +15,6 @@ mod attempts;
 mod schedule;
 mod user_edits;
 
-use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -179,11 +178,7 @@ impl WorkQueue {
 
     /// Runs the work queue forever: whenever an object is due, a worker is free and the driver is
     /// present, starts to reconcile that object.
-    async fn run<W: Reconciler>(
-        self,
-        context: ControllerContext,
-        reconciler: Arc<W>,
-    ) -> Infallible {
+    async fn run<W: Reconciler>(self, context: ControllerContext, reconciler: Arc<W>) -> ! {
         let context = Arc::new(context);
         let ControllerContext { config, in_flight, .. } = &*context;
         let worker_count = context.worker_count;

@@ -5,7 +5,6 @@
 //! starts a watch for each resource that has listeners. Dropping that future stops all watches and
 //! tasks.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::mem::take;
 use std::sync::Arc;
@@ -56,7 +55,7 @@ pub(crate) struct SharedWatches {
     pub(crate) session: WatchSession,
     client: Client,
     driver: Arc<DriverInfo>,
-    tasks: FuturesUnordered<BoxFuture<'static, Infallible>>,
+    tasks: FuturesUnordered<BoxFuture<'static, !>>,
     attached: Option<AttachedPvs>,
     node_count: Option<NodeCount>,
     pvc_watch_lag: PvcWatchLag,
@@ -84,7 +83,7 @@ impl SharedWatches {
     }
 
     /// Adds a background task that runs as long as the controllers.
-    pub(crate) fn spawn(&mut self, task: impl Future<Output = Infallible> + Send + 'static) {
+    pub(crate) fn spawn(&mut self, task: impl Future<Output = !> + Send + 'static) {
         self.tasks.push(Box::pin(task));
     }
 
@@ -150,7 +149,7 @@ impl SharedWatches {
     }
 
     /// Runs all watches and background tasks forever. Panics if a listener panics.
-    pub(crate) async fn run(mut self) -> Infallible {
+    pub(crate) async fn run(mut self) -> ! {
         let first_lists = join(
             wait_for_first_list(&mut self.storage_class_listeners),
             wait_for_first_list(&mut self.pv_listeners),
@@ -176,7 +175,7 @@ impl SharedWatches {
             // A PVC that is reconciled before these lists are complete costs three more requests.
             tokio::select! {
                 _ = timeout(MAX_PVC_WATCH_DELAY, first_lists) => {}
-                Some(never) = self.tasks.next() => return never,
+                Some(never) = self.tasks.next() => never,
             }
             self.pvc_watch_lag.on_pvc_watch_start();
             self.start_shared_watch(InitialSync::List, true, pvc_listeners, |_| true);

@@ -9,7 +9,6 @@
 //! and a restart would interrupt the other controllers.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,7 +101,7 @@ impl StuckDetector {
         controllers: &[Controller],
         session: &WatchSession,
         is_stuck: &Notify,
-    ) -> Infallible {
+    ) -> ! {
         let start = Instant::now();
         let mut gauges = self.metrics.watch_gauges(controllers);
         loop {

@@ -22,7 +22,6 @@
 
 mod connections;
 
-use std::convert::Infallible;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -114,7 +113,7 @@ impl HealthServer {
     }
 
     /// Serves HTTP on `listener` until the future is dropped.
-    pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener) -> Infallible {
+    pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener) -> ! {
         let handle_connection = |stream: TcpStream, busy_flag| {
             let server = Arc::clone(&self);
             async move {
@@ -137,7 +136,7 @@ impl HealthServer {
             busy_flag.set_busy(true);
             let response = self.respond(&request).await;
             busy_flag.set_busy(false);
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         });
         let _ = http1::Builder::new()
             .timer(TokioTimer::new())

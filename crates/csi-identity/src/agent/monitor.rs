@@ -1,6 +1,5 @@
 //! Shows a driver's readiness and registration to other parts of the process.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -81,7 +80,7 @@ impl Monitor {
     /// A driver in this process is also probed when its readiness changes. A driver in another
     /// process is probed when it creates its socket. While it then returns `ready: false` or
     /// NOT_READY and has not been ready yet, it is probed at least once a second, for up to a minute.
-    pub async fn keep_probing(&self, interval: Duration) -> Infallible {
+    pub async fn keep_probing(&self, interval: Duration) -> ! {
         self.prober.keep_probing(interval).await
     }
 

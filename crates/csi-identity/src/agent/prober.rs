@@ -13,7 +13,6 @@
 //!   it starts another call.
 //! - The readiness from an older call never replaces the readiness from a newer call.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -219,7 +218,7 @@ impl Prober {
     }
 
     /// Calls Probe now, and whenever the [`ProbeSchedule`] says so.
-    pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> Infallible {
+    pub(crate) async fn keep_probing(self: &Arc<Self>, interval: Duration) -> ! {
         let target = self.target.wait().await;
         let mut changes = DriverChanges::new(&target.endpoint, self.in_process_readiness.as_ref());
         *lock(&self.interval) = Some(interval);
@@ -376,7 +375,7 @@ impl Prober {
 
     /// Publishes the driver's readiness again whenever the result of a background check changes,
     /// without calling Probe.
-    pub(crate) async fn publish_check_changes(self: Arc<Self>) -> Infallible {
+    pub(crate) async fn publish_check_changes(self: Arc<Self>) -> ! {
         let publish_changes =
             || self.agent_checks.on_change(|| self.publish_combined(&lock(&self.history)));
         let _ = timeout(FIRST_CHECK_RESULTS_TIMEOUT, publish_changes()).await;

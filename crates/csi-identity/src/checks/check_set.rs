@@ -4,8 +4,6 @@
 //! check is aborted, and a new or changed check is started. All checks run in one task, so an
 //! aborted check cannot publish a result after its replacement has published a result.
 
-use std::convert::Infallible;
-
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
@@ -80,7 +78,7 @@ impl Checks {
 
     /// Runs the checks until the future is dropped, and starts or stops checks whenever
     /// [`replace`](Self::replace) changes the list.
-    pub(crate) async fn run(self) -> Infallible {
+    pub(crate) async fn run(self) -> ! {
         let mut changes = self.wanted.subscribe();
         let mut current = Vec::<NamedCheck>::new();
         let mut abort_handles = Vec::<(NamedCheck, AbortHandle)>::new();
@@ -114,7 +112,7 @@ impl Checks {
     }
 
     /// Runs one check until the future is dropped, and logs and publishes its results.
-    async fn run_and_publish(&self, NamedCheck { name, check }: NamedCheck) -> Infallible {
+    async fn run_and_publish(&self, NamedCheck { name, check }: NamedCheck) -> ! {
         let mut was_passing = None;
         let on_result = |result: CheckResult| {
             let result = result.map_err(|reason| one_line(&reason));

@@ -10,7 +10,6 @@
 //! during the startup: the startup timeout, and `fail_while_starting`.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::mem::discriminant;
 use std::time::Duration;
 
@@ -362,7 +361,7 @@ impl ReadinessHandle {
 
     /// Calls `callback` once immediately, and again whenever the readiness or the fault of one of
     /// the driver's components changes.
-    pub(crate) async fn on_change(&self, mut callback: impl FnMut()) -> Infallible {
+    pub(crate) async fn on_change(&self, mut callback: impl FnMut()) -> ! {
         let mut changes = self.0.subscribe();
         loop {
             callback();

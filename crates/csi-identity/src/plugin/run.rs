@@ -215,7 +215,7 @@ impl Plugin {
         }
         // The tasks stop when this function returns and drops the set.
         let mut background_tasks = JoinSet::new();
-        background_tasks.spawn(async { match self.checks.run().await {} });
+        background_tasks.spawn(async { self.checks.run().await });
         if self.grpc_health {
             let (reporter, health_service) = tonic_health::server::health_reporter();
             services = services.add_service(health_service);

@@ -23,7 +23,7 @@ pub(crate) struct Cloud {
     /// Look for attached disks in this directory
     #[arg(long, default_value = "/dev/disk/by-id")]
     pub(crate) by_id: std::path::PathBuf,
-    #[arg(skip)]
+    #[arg(skip = http_client())]
     http: reqwest::Client,
 }
 
@@ -63,4 +63,14 @@ impl Cloud {
             )),
         }
     }
+}
+
+/// Returns a client that trusts the system's CA certificates. Unlike reqwest's default client, it
+/// also starts in an image without certificates, which is enough for HTTP.
+fn http_client() -> reqwest::Client {
+    #[allow(deprecated, reason = "no post-quantum key exchange, but csi-controllers uses it too")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let roots = rustls_native_certs::load_native_certs().certs;
+    let roots = roots.iter().flat_map(|root| reqwest::Certificate::from_der(root));
+    reqwest::Client::builder().tls_certs_only(roots).build().expect("cannot use a CA certificate")
 }

@@ -2,7 +2,7 @@
 #
 #   docker build -f crates/csi-volumes/examples/shared/Dockerfile -t shared:0.1.0 .
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN cargo build --release --locked --package csi-volumes --example shared \

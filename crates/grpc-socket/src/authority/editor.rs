@@ -13,7 +13,6 @@
 //! The comments cite RFC 9113 for HTTP/2, and RFC 7541 for HPACK.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
 use std::mem;
@@ -27,7 +26,7 @@ use std::task::{Context, Poll, Waker};
 pub(crate) struct AuthorityEditor {
     cursor: Arc<ByteCursor>,
     /// The running [`HeaderParser`], which is suspended whenever it needs the next byte.
-    parser: Pin<Box<dyn Future<Output = Infallible> + Send + Sync>>,
+    parser: Pin<Box<dyn Future<Output = !> + Send + Sync>>,
 }
 
 impl AuthorityEditor {
@@ -193,7 +192,7 @@ struct HeaderParser {
 impl HeaderParser {
     /// Parses everything that the client sends on an HTTP/2 connection, and edits each `:authority`
     /// header.
-    async fn run(mut self) -> Infallible {
+    async fn run(mut self) -> ! {
         self.cursor.skip(PREFACE_LEN);
         loop {
             self.read_field().await;

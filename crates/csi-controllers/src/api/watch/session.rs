@@ -12,7 +12,6 @@
 //! missed changes.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -211,7 +210,7 @@ impl WatchSession {
     ///
     /// The metric `csi_controller_watch_failing_seconds` shows failed tests with the label
     /// `resource="connection"`.
-    pub(crate) async fn keep_checking_connection(&self) -> Infallible {
+    pub(crate) async fn keep_checking_connection(&self) -> ! {
         let connection_health = self.register_watch(Self::CONNECTION, true);
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
         let mut check_number = 0;

@@ -5,7 +5,6 @@
 //! before a busy connection, and an old connection before a new connection.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -89,7 +88,7 @@ async fn bind_all_interfaces(port: &str) -> io::Result<TcpListener> {
 pub(super) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream, BusyFlag) -> F,
-) -> Infallible {
+) -> ! {
     let mut tasks = JoinSet::new();
     let mut connections = Vec::<OpenConnection>::new();
     loop {

@@ -116,7 +116,8 @@ impl BlockReader<'_> {
 fn entries(node: &[u8], depth: u64) -> impl Iterator<Item = &[u8]> {
     let is_expected = node.starts_with(&EXTENT_MAGIC) && little_endian(&node[6..8]) == depth;
     let count = if is_expected { little_endian(&node[2..4]) } else { 0 };
-    node.chunks_exact(ENTRY_LENGTH).skip(1).take(count as usize)
+    let (entries, _) = node.as_chunks::<ENTRY_LENGTH>();
+    entries.iter().skip(1).take(count as usize).map(|entry| entry.as_slice())
 }
 
 fn parse_extent(entry: &[u8]) -> Range<u64> {
