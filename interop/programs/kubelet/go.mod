@@ -1,6 +1,6 @@
 module csi-identity/interop/programs/kubelet
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/container-storage-interface/spec v1.9.0
