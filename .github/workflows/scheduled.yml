@@ -43,6 +43,8 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+        with: {python-version-file: .python-version}
       - run: scripts/runner rust
       - run: scripts/runner as-root scripts/repeat-tests --rounds 9 --threads 8 --threads 32 --threads 1
 
@@ -52,6 +54,8 @@ jobs:
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with: {persist-credentials: false}
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+        with: {python-version-file: .python-version}
       - name: Make room for the builds
         run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
       - run: scripts/runner rust

@@ -80,7 +80,7 @@ def connections() -> int:
     return sum(it[2].endswith(":01BB") and it[3] == "01" for it in sockets)
 
 
-def start(node: str) -> "list[subprocess.Popen[str]]":
+def start(node: str) -> list[subprocess.Popen[str]]:
     folder = cluster.WORK / node
     folder.mkdir()
     endpoint = f"--endpoint=unix://{folder}/csi.sock"

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import cycle, islice, permutations
-from multiprocessing import Process
+from multiprocessing import get_context
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any, NamedTuple
@@ -66,7 +66,7 @@ def measure() -> str:
     return PAGE.format(versions=versions, race=first, sizes=sizes, races=RACES, workers=WORKERS, cores=os.cpu_count())
 
 
-def prepare() -> "subprocess.Popen[str]":
+def prepare() -> subprocess.Popen[str]:
     """Returns the process of the driver."""
     load.isolate()
     load.add_node(NODE, DRIVER)
@@ -149,7 +149,8 @@ def only_write(volume: dict[str, Any], count: int) -> Result:
     metadata = {key: volume["metadata"][key] for key in ("annotations", "finalizers")}
     names = [f"pvc-{uuid4()}" for _ in range(count)]
     requests = [("POST", VOLUMES, {"metadata": metadata | {"name": name}, "spec": volume["spec"]}) for name in names]
-    writer = Process(target=load.send, args=[requests])
+    # By default, the writer would be no child of this process, so `os.times` would lack its CPU time.
+    writer = get_context("fork").Process(target=load.send, args=[requests])
     version = api(f"{VOLUMES}?limit=1")["metadata"]["resourceVersion"]
     before, server = sum(os.times()[2:4]), server_cpu()
     writer.start()
@@ -193,7 +194,7 @@ def field(line: bytes, name: str) -> str:
     return line.partition(f'"{name}":"'.encode())[2].partition(b'"')[0].decode()
 
 
-def start(ours: bool, role: str) -> "subprocess.Popen[str]":
+def start(ours: bool, role: str) -> subprocess.Popen[str]:
     flags = [f"--csi-address={DIR}/csi.sock", f"--kubeconfig={DIR}/kubeconfig"]
     flags += [f"--workers={WORKERS}" if role == "resizer" else f"--worker-threads={WORKERS}"]
     flags += [] if ours else UNLIMITED
@@ -202,7 +203,7 @@ def start(ours: bool, role: str) -> "subprocess.Popen[str]":
     return cluster.run((DIR if ours else BUILT) / f"csi-{role}", *flags, log="throughput")
 
 
-def stop(process: "subprocess.Popen[str]") -> tuple[float, float]:
+def stop(process: subprocess.Popen[str]) -> tuple[float, float]:
     """Returns its CPU seconds and its peak memory in MB."""
     cpu = cpu_seconds(process.pid)
     kibibytes = int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0])

@@ -98,7 +98,7 @@ class Plan:
     burst_fails_in: str
 
     @classmethod
-    def of(cls, seed: int, *, upstream: bool = False) -> "Plan":
+    def of(cls, seed: int, *, upstream: bool = False) -> Plan:
         """Generates a plan from a random seed: how the controllers are deployed, and which operations and faults occur.
 
         With `upstream`, the plan only uses deployments that the upstream sidecars support.

@@ -37,7 +37,7 @@ class Volume:
     # The file system type, or None for a raw block volume
     fs: str | None = "ext4"
     thin: bool = False
-    source: "Volume | Snapshot | None" = None
+    source: Volume | Snapshot | None = None
     mount_options: tuple[str, ...] = ()
     access_mode: str = "SINGLE_NODE_WRITER"
     id: str = ""

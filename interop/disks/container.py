@@ -31,11 +31,11 @@ class Version:
     chart: Path
 
     @staticmethod
-    def under_test() -> "Version":
+    def under_test() -> Version:
         return Version(Path(os.environ["LOOP_DRIVER"]), Path(os.environ["LOOP_CHART"]))
 
     @staticmethod
-    def released(commit: str) -> "Version":
+    def released(commit: str) -> Version:
         """Returns the paths of a release's binary and chart, which `harness.build.releases` builds."""
         return Version(BUILT / commit / "csi-driver-loop", BUILT / commit / "deploy/charts/csi-driver-loop")
 

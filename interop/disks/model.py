@@ -144,7 +144,7 @@ class Image:
     # The ID of a group of images that can share disk blocks: a volume and its clones, snapshots and restores
     family: UUID = field(default_factory=uuid4)
     # The clones, restores and snapshots that are being made from this image
-    copies: list["Image"] = field(default_factory=list)
+    copies: list[Image] = field(default_factory=list)
     # Whether the volume is possibly staged. True from the first NodeStageVolume attempt until NodeUnstageVolume
     # succeeds.
     is_staged: bool = False

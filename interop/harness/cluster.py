@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from harness import host, versions
 from harness.control_plane import Launcher
@@ -29,7 +29,6 @@ from harness.versions import Versions
 
 Json = dict[str, Any]
 Process = subprocess.Popen[str]
-T = TypeVar("T")
 
 # Everything that the cluster writes. Each has its own folder mounted here, where the paths of sockets are short.
 WORK = Path("/var/lib/cluster")
@@ -296,7 +295,7 @@ def terminate(process: Process) -> None:
     process.wait()
 
 
-def until(what: str, condition: Callable[[], T], seconds: float = 15) -> T:
+def until[T](what: str, condition: Callable[[], T], seconds: float = 15) -> T:
     """Like `wait_for`, but leaves the processors to the cluster."""
 
     def ask() -> T:

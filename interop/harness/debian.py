@@ -23,7 +23,7 @@ class Apt:
     options: Sequence[str] = ()
 
     @staticmethod
-    def for_empty_system(architecture: str, state: Path, codename: str = "") -> "Apt":
+    def for_empty_system(architecture: str, state: Path, codename: str = "") -> Apt:
         """Downloads the lists of an architecture to `state`, and leaves this machine's lists as they are.
 
         `codename` selects another Debian release than this machine's.

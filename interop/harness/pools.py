@@ -19,7 +19,7 @@ class Disk:
         self.image = WORK / f"{name}.disk"
         shell(f"truncate --size={size} {self.image}; mkfs.xfs -q {self.image}")
 
-    def mount(self, node: str, pool: str) -> "Disk":
+    def mount(self, node: str, pool: str) -> Disk:
         self.node, self.dir = node, PARENT / pool
         self.shell(f"mount -o loop {self.image} {self.dir}")
         return self

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
-from typing import IO, Any, NoReturn, TypeVar
+from typing import IO, Any, NoReturn
 
 from harness.installation import install_once
 
@@ -37,7 +37,6 @@ MEMORY_FIELDS = ("VmRSS", "RssAnon")
 
 Argument = str | Path
 Process = subprocess.Popen[bytes]
-T = TypeVar("T")
 
 
 class Failure(Exception):
@@ -136,7 +135,7 @@ def agent(ours: Path, plugin: Argument, registry: Argument, *options: Argument) 
     return running(ours, "agent", "--endpoint", plugin, *paths, *options)
 
 
-def wait_for(what: str, condition: Callable[[], T], seconds: float = 15) -> T:
+def wait_for[T](what: str, condition: Callable[[], T], seconds: float = 15) -> T:
     """Returns the first true value of `condition`. A failure shows its last value."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):

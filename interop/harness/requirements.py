@@ -1,13 +1,10 @@
 """Reads from a test's markers which Kubernetes versions the test runs on, and whether it applies to them."""
 
-from typing import TYPE_CHECKING
+# `cluster/run` imports this module before it has installed pytest.
+lazy import pytest
 
 from harness import loop
 from harness.versions import Versions
-
-if TYPE_CHECKING:
-    # `cluster/run` imports this module before it has installed pytest.
-    import pytest
 
 MARKERS = [
     "needs_kubernetes(version, reason): the test is not applicable if the control plane is older than this version",
@@ -15,21 +12,21 @@ MARKERS = [
 ]
 
 
-def versions_of(test: "pytest.Item") -> Versions:
+def versions_of(test: pytest.Item) -> Versions:
     """Returns the versions with which the test's cluster starts."""
     if marker := test.get_closest_marker("versions"):
         return Versions.parse(marker.args[0], marker.kwargs.get("kubelet", ""))
     return Versions.of_run()
 
 
-def all_versions_of(test: "pytest.Item") -> list[Versions]:
+def all_versions_of(test: pytest.Item) -> list[Versions]:
     """Returns all versions whose binaries the test needs."""
     marker = test.get_closest_marker("versions")
     later = [Versions.parse(marker.kwargs["later"])] if marker and "later" in marker.kwargs else []
     return [versions_of(test), *later]
 
 
-def missing_feature(test: "pytest.Item") -> str:
+def missing_feature(test: pytest.Item) -> str:
     """Returns why the test is not applicable to its versions, or an empty string if it is."""
     needs = [(marker.args[0], marker.kwargs["reason"]) for marker in test.iter_markers("needs_kubernetes")]
     if "loop_driver" in getattr(test, "fixturenames", ()):

@@ -33,7 +33,7 @@ class Versions:
     kubelet: str = ""
 
     @staticmethod
-    def parse(kubernetes: str, kubelet: str = "") -> "Versions":
+    def parse(kubernetes: str, kubelet: str = "") -> Versions:
         """Accepts minor versions and full versions. By default, the kubelet has the version of the control plane."""
         versions = Versions(full_version(kubernetes), full_version(kubelet or kubernetes))
         if minor(versions.kubelet) > minor(versions.control_plane):
@@ -41,7 +41,7 @@ class Versions:
         return versions
 
     @staticmethod
-    def of_run() -> "Versions":
+    def of_run() -> Versions:
         """Returns the versions that `choose_for_run` has set."""
         return Versions(os.environ.get(CONTROL_PLANE_VARIABLE, ""), os.environ.get(KUBELET_VARIABLE, ""))
 

@@ -54,7 +54,7 @@ class Traits:
     has_old_resizer: bool = False
 
     @classmethod
-    def choose(cls, random: Random) -> "Traits":
+    def choose(cls, random: Random) -> Traits:
         capabilities = [name for name, share in CAPABILITIES.items() if random.random() < share]
         # The CSI specification allows LIST_VOLUMES_PUBLISHED_NODES only together with PUBLISH_UNPUBLISH_VOLUME.
         if "PUBLISH_UNPUBLISH_VOLUME" not in capabilities:

@@ -77,7 +77,7 @@ class Comparison:
         self._has_restarted_drivers = False
 
     @classmethod
-    def generate(cls, seed: int, mirror: Mirror, logs: Path) -> "Comparison":
+    def generate(cls, seed: int, mirror: Mirror, logs: Path) -> Comparison:
         random = Random(seed)
         traits = Traits.choose(random)
         sides = [Side(f"seed{seed}", is_upstream, Backend(traits), mirror, logs) for is_upstream in (True, False)]
