@@ -267,9 +267,13 @@ impl ExampleProcess {
     /// environment.
     fn start(name: &str, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
         let test_binary = std::env::current_exe().unwrap();
-        let program = test_binary.parent().unwrap().with_file_name("examples").join(name);
-        let child = configure(Command::new(&program).env_clear()).spawn();
-        Self(child.unwrap_or_else(|error| panic!("{error}; build {} first", program.display())))
+        // Cargo does not promise how deep in the profile's directory a test binary is.
+        let program = test_binary
+            .ancestors()
+            .map(|directory| directory.join("examples").join(name))
+            .find(|program| program.is_file())
+            .unwrap_or_else(|| panic!("build the example {name} first"));
+        Self(configure(Command::new(program).env_clear()).spawn().unwrap())
     }
 
     /// Sends SIGTERM to the example, and waits for its exit status.
