@@ -368,8 +368,9 @@ def import_image(
             if not path:
                 raise Failure(f"cannot make the image {name}: {program} is not in {built}")
             shutil.copy(path, binaries)
-            for library in re.findall(r"/\S+", output(["ldd", path], check=False)):
-                shell(f"cp --parents --dereference {library} {root}")
+            if libraries := re.findall(r"/\S+", output(["ldd", path], check=False)):
+                # Without the cache, the loader finds only the libraries in its default directories.
+                shell(f"cp --parents --dereference /etc/ld.so.cache {' '.join(libraries)} {root}")
         if main == "csi-identity":
             # As in deploy/Dockerfile
             for link in [main, *SIDECARS]:
