@@ -77,13 +77,11 @@ pub struct Check {
 /// driver is ready for the first time, a failed check only makes Probe return `ready: false`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// A failed check makes Probe and `/livez` fail, so that Kubernetes restarts the driver. This
-    /// is the default for [`Check::function`].
-    #[default]
+    /// A failed check makes Probe and `/livez` fail, so that Kubernetes restarts the driver.
     Error,
-    /// A failed check makes Probe return `ready: false`, and causes no restart. This is the default
-    /// for all checks except [`Check::function`], so that a storage outage does not restart the
-    /// driver on every node.
+    /// A failed check makes Probe return `ready: false`, and causes no restart. This is the
+    /// default.
+    #[default]
     NotReady,
 }
 
@@ -161,15 +159,11 @@ impl Check {
     /// Creates a check that passes if the given function returns `Ok`. The function runs on its own
     /// thread, so it may block.
     ///
-    /// **Unlike other checks, a failure makes Kubernetes restart the driver by default.** If the
-    /// function checks the storage backend, set [`OnFailure::NotReady`]. Otherwise an outage
-    /// restarts the driver on every node.
-    ///
     /// ```
-    /// use csi_identity::{Check, OnFailure};
+    /// use csi_identity::Check;
     ///
     /// # fn log_in_to_the_array() -> Result<(), String> { Ok(()) }
-    /// let login = Check::function(log_in_to_the_array).on_failure(OnFailure::NotReady);
+    /// let login = Check::function(log_in_to_the_array);
     /// ```
     pub fn function(check: impl Fn() -> Result<(), String> + Send + Sync + 'static) -> Self {
         Self::new(CheckAction::Function(CheckFunction(Arc::new(check))))
@@ -199,17 +193,13 @@ impl Check {
 
     /// Creates a check with one action and the default settings.
     fn new(action: CheckAction) -> Self {
-        let on_failure = match action {
-            CheckAction::Function(_) => OnFailure::Error,
-            _ => OnFailure::NotReady,
-        };
         Self {
             alternatives: vec![action],
             interval: DEFAULT_INTERVAL,
             timeout: Duration::from_secs(5),
             failure_threshold: 3,
             success_threshold: 1,
-            on_failure,
+            on_failure: OnFailure::default(),
             is_optional: false,
             masks: Vec::new(),
         }
@@ -315,9 +305,7 @@ impl Check {
         self
     }
 
-    /// Sets the effect of a failed check on the driver. By default, a failed
-    /// [`function`](Self::function) check makes Probe return an error, and any other failed check
-    /// makes Probe return `ready: false`.
+    /// Sets the effect of a failed check on the driver. The default is [`OnFailure::NotReady`].
     pub fn on_failure(mut self, on_failure: OnFailure) -> Self {
         self.on_failure = on_failure;
         self
@@ -544,7 +532,6 @@ mod tests {
     fn failed_health_check_requests_a_restart_only_if_configured_to_and_the_driver_was_ready_before()
      {
         let path = || Check::path("/x");
-        let function = || Check::function(|| Ok(()));
         let error = |check: Check| check.on_failure(OnFailure::Error);
         let waiting = || Readiness::waiting("refused");
         let broken = || Readiness::broken("refused");
@@ -552,8 +539,6 @@ mod tests {
             (error(path()), false, waiting()),
             (error(path()), true, broken()),
             (path(), true, waiting()),
-            (function(), true, broken()),
-            (function().on_failure(OnFailure::NotReady), true, waiting()),
         ] {
             assert_eq!(check.readiness_after_failure("refused".into(), has_started), expected);
         }

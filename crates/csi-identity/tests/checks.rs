@@ -161,6 +161,33 @@ async fn probe_reports_ready_only_while_the_background_health_check_of_the_drive
     assert_eq!(error.to_string(), format!("FAILED_PRECONDITION: NOT_READY: {failure}"));
 }
 
+/// Returns the readiness of a driver that has been ready, after its function check has begun to fail.
+async fn readiness_after_an_outage(configure: fn(Check) -> Check) -> Readiness {
+    let directory = temp_dir();
+    let array = directory.path().to_owned();
+    let log_in = move || if array.exists() { Ok(()) } else { Err("refused".to_owned()) };
+    let check = Check::function(log_in).interval(Duration::from_millis(5)).timeout(TEST_TIMEOUT);
+    let plugin = new_plugin().check("login", configure(check));
+    let readiness = plugin.readiness();
+    let _running = RunningPlugin::start(plugin);
+    wait_until(async || readiness.get() == Readiness::Ready).await;
+    drop(directory);
+    wait_until(async || readiness.get() != Readiness::Ready).await;
+    readiness.get()
+}
+
+#[tokio::test]
+async fn a_failed_function_check_asks_for_no_restart_by_default() {
+    let readiness = readiness_after_an_outage(|check| check).await;
+    assert_eq!(readiness, Readiness::waiting("login: refused"));
+}
+
+#[tokio::test]
+async fn a_failed_function_check_asks_for_a_restart_with_on_failure_error() {
+    let readiness = readiness_after_an_outage(|check| check.on_failure(OnFailure::Error)).await;
+    assert_eq!(readiness, Readiness::broken("login: refused"));
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_exec_health_check_that_times_out_kills_the_command_and_its_child_processes() {
     let clock = HeldClock::new();

@@ -10,7 +10,7 @@
 use std::env;
 use std::path::{Path, PathBuf};
 
-use csi_identity::{Check, Checks, OnFailure};
+use csi_identity::{Check, Checks};
 
 use crate::config::{ConfigFile, ConfigWatcher, DEFAULT_FILE_NAME, FileVersion, Settings};
 
@@ -117,8 +117,7 @@ impl WatchedConfig {
         } else if !self.watcher.has_been_valid() {
             // The reason is published in the CSINode, so it must not quote the file.
             let reason = format!("{name} has not been valid since the start; see the log");
-            let check =
-                Check::function(move || Err(reason.clone())).on_failure(OnFailure::NotReady);
+            let check = Check::function(move || Err(reason.clone()));
             self.checks.replace([("configuration file".to_owned(), check)]);
         }
         self.watcher.record_result(version.file.map(drop));

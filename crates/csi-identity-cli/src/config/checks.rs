@@ -186,7 +186,7 @@ impl TryFrom<CheckSettings> for NamedCheck {
         }
         let check = match settings.on_failure {
             Some(Failure::Error) => check.on_failure(OnFailure::Error),
-            Some(Failure::NotReady) | None => check.on_failure(OnFailure::NotReady),
+            Some(Failure::NotReady) | None => check,
             Some(Failure::Degraded) => check.optional(),
         };
         let asks_for_restart = matches!(settings.on_failure, Some(Failure::Error));
