@@ -40,7 +40,7 @@ Examples:
 HTTP paths: /healthz, /livez, /readyz, /registrationz, /metrics. Add ?verbose for details.")]
 pub(crate) struct AgentCommand {
     /// Call the driver on this socket, such as unix:///csi/csi.sock
-    #[arg(short, long, visible_alias = "csi-address", env = "CSI_ENDPOINT", value_parser = Endpoint::parse_for_client)]
+    #[arg(short, long, visible_alias = "csi-address", env = "CSI_ENDPOINT")]
     pub(crate) endpoint: Endpoint,
     /// Run the checks in this file, which decide readiness together with the driver's Probe
     ///

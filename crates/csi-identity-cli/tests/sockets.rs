@@ -3,7 +3,10 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+
+use serde_json::json;
 
 use crate::cli_process::{CliProcess, run_cli, wait_for};
 use crate::test_node::TestNode;
@@ -43,6 +46,35 @@ fn each_client_command_reaches_a_socket_by_a_long_or_relative_path() {
     run_cli(&format!("info -e {missing}")).assert_exit(2, &[&missing]);
     start_serve(&missing).wait().assert_exit(2, &["at most 107 bytes"]);
     run_cli(&format!("verify --command true -e {missing}")).assert_exit(2, &["at most 107 bytes"]);
+}
+
+#[test]
+fn the_agent_and_the_sidecars_refuse_a_relative_or_long_path_and_so_does_verify() {
+    let node = TestNode::new();
+    let pod = node.path("pod.yaml");
+    let long = format!("/{}/csi.sock", "d".repeat(110));
+    for (address, error) in [
+        ("$ADDRESS", "an absolute path"),
+        ("\"/csi/csi.sock\"", "an absolute path"),
+        ("csi.sock", "an absolute path"),
+        (&long, "a path of at most"),
+    ] {
+        let flag = format!("--csi-address={address}");
+        for (name, arguments) in [
+            ("csi-identity", vec!["agent", "--register", &flag]),
+            ("csi-provisioner", vec![&flag]),
+            ("livenessprobe", vec![&flag, "--http-endpoint=127.0.0.1:0"]),
+        ] {
+            let container = json!({"image": format!("{name}:0.1.2"), "args": arguments});
+            let manifest = json!({"kind": "Pod", "spec": {"containers": [container]}});
+            fs::write(&pod, manifest.to_string()).unwrap();
+            run_cli(&format!("verify --manifests {pod} --only CSI-ID-320"))
+                .assert_exit(1, &[error]);
+            let process =
+                CliProcess::start_with(&arguments.join(" "), |command| command.arg0(name));
+            process.wait().assert_exit(2, &[error]);
+        }
+    }
 }
 
 #[test]

@@ -52,9 +52,9 @@ impl Endpoint {
         Self::validate_path(&value, &value, MAX_PATH_LEN)
     }
 
-    /// Parses the endpoint that a user gives to a client. Unlike [`str::parse`], this accepts a
-    /// relative path, and on Linux a path that is too long to bind, such as a pod's socket as its
-    /// node sees it.
+    /// Parses the endpoint that a user gives to an interactive command. Unlike [`str::parse`], this
+    /// accepts a relative path, and on Linux a path that is too long to bind, such as a pod's socket
+    /// as its node sees it.
     ///
     /// # Errors
     ///
