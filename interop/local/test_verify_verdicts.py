@@ -1,5 +1,6 @@
 """`verify --volumes` as a gate in CI: its verdict, leaks, deployed drivers, and its report."""
 
+import base64
 import json
 import os
 import shutil
@@ -14,6 +15,7 @@ from harness.processes import accepts, cargo, running, wait_for
 from local.volume_runs import QUICK, faulty, files, results, verify
 
 PLAIN = "--only=CSI-ID-200:filesystem"
+LONG_TOKEN = "".join(f"t{number}" for number in range(1500))
 
 pytestmark = pytest.mark.needs("test $(id -u) = 0", "setpriv --version")
 
@@ -146,17 +148,70 @@ def test_a_list_command_that_does_not_work_is_no_pass(ours, programs, folder, co
     assert ended.returncode == 2 and reason in ended.stdout + ended.stderr
 
 
-def test_a_finding_has_the_log_and_what_is_left_but_no_secret(ours, programs, folder):
-    (folder / "secrets.env").write_text("password=exit status\n")
-    flags = ["--only=CSI-ID-241", f"--secrets={folder}/secrets.env", *QUICK]
-    code, report, failed = verify(ours, faulty(programs, folder, "cannot-delete"), *flags)
-    assert (code, list(failed)) == (1, ["CSI-ID-200"]) and "sh: ***: 1" in failed["CSI-ID-200"]
+def test_a_finding_has_the_log_and_what_is_left(ours, programs, folder):
+    code, report, failed = verify(ours, faulty(programs, folder, "cannot-delete"), "--only=CSI-ID-241", *QUICK)
+    assert (code, list(failed)) == (1, ["CSI-ID-200"])
     assert report["left"] == [f"volume {volume.name}" for volume in (folder / "data").iterdir()]
     blamed = [name for name, result in results(report).items() if result == "failed"]
     assert blamed == ["Controller CREATE_DELETE_VOLUME"]
-    assert rule(report, 200)["log"][-1].startswith("a script has failed: sh: ***")
-    log = Path(report["log"])
+    assert rule(report, 200)["log"][-1].startswith("a script has failed: sh: exit status")
+
+
+def test_with_secrets_a_report_names_the_log_and_does_not_quote_it(ours, programs, folder):
+    (folder / "secrets.env").write_text("password=exit status\n")
+    header = base64.b64encode(b"root:exit status").decode()
+    driver = f"while echo 'Authorization: Basic {header}'; do sleep 0.01; done & "
+    driver += faulty(programs, folder, "cannot-delete")
+    flags = ["--only=CSI-ID-241", f"--secrets={folder}/secrets.env", f"--format=junit={folder}/report.xml", *QUICK]
+    code, report, failed = verify(ours, driver, *flags)
+    assert (code, list(failed)) == (1, ["CSI-ID-200"]) and "sh: ***: 1" in failed["CSI-ID-200"]
+    junit, log = (folder / "report.xml").read_text(), Path(report["log"])
+    assert not rule(report, 200)["log"] and header not in junit and str(log) in junit
     assert "sh: ***: 1" in log.read_text() and log.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize("only", [[], [PLAIN]], ids=["basic rules", "volume rules"])
+@pytest.mark.parametrize("has_secrets", [True, False])
+def test_the_last_output_of_a_crashed_driver_is_quoted_only_without_secrets(ours, folder, only, has_secrets):
+    (folder / "secrets.env").write_text(f"token={LONG_TOKEN}\n")
+    flags = [f"--secrets={folder}/secrets.env"] * has_secrets + [f"--log={folder}/driver.log", *only]
+    ended = run(ours, f"--command=cat {folder}/secrets.env; echo last words; exit 1", "--format=junit", *flags)
+    shown = ended.stdout + ended.stderr
+    assert ended.returncode and f"{folder}/driver.log" in shown
+    assert [text in shown for text in (LONG_TOKEN[-30:], "last words")] == [not has_secrets] * 2
+
+
+def test_the_error_of_a_list_command_is_redacted_before_it_is_cut(ours, programs, folder):
+    (folder / "secrets.env").write_text(f"token={LONG_TOKEN}\n")
+    flags = [f"--secrets={folder}/secrets.env", f"--list-command=cat {folder}/secrets.env >&2; exit 3", PLAIN]
+    ended = run(ours, f"--command={faulty(programs, folder, 'none')}", *flags)
+    assert "token=***" in ended.stderr and LONG_TOKEN[-30:] not in ended.stdout + ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("entry", "findings"),
+    [
+        ("labelKey: topology.acme.io/zone", []),
+        ("tlsSecret: array-tls-2027", []),
+        ("clientKey: /etc/array/client.key", []),
+        ("token: /var/run/secrets/array", []),
+        ("token: tr0ub4dor-3", ["CSI-ID-215"]),
+        ("arrayPassword: tr0ub4dor-3", ["CSI-ID-215"]),
+    ],
+)
+def test_of_a_secrets_file_only_a_logged_password_or_token_is_a_finding(ours, programs, folder, entry, findings):
+    (folder / "secrets.json").write_text(json.dumps({"config.yaml": f"lun: 1\n{entry}\n"}))
+    driver = f"grep -o '{entry[:5]}.*' {folder}/secrets.json; {faulty(programs, folder, 'none')}"
+    _, _, failed = verify(ours, driver, "--only=CSI-ID-215", f"--secrets={folder}/secrets.json", *QUICK)
+    assert list(failed) == findings
+
+
+@pytest.mark.parametrize(("fault", "findings"), [("none", []), ("logs-login", ["CSI-ID-215"])])
+def test_a_password_in_the_users_command_is_a_finding_only_in_the_log(ours, programs, folder, fault, findings):
+    (folder / "secrets.env").write_text("password=tr0ub4dor-3\n")
+    driver = f"PASSWORD=tr0ub4dor-3 {faulty(programs, folder, fault)}"
+    _, report, failed = verify(ours, driver, "--only=CSI-ID-215", f"--secrets={folder}/secrets.env", *QUICK)
+    assert list(failed) == findings and rule(report, 215)["result"] != "not_tested"
 
 
 @pytest.mark.parametrize(("password", "findings"), [("tr0ub4dor&3", ["CSI-ID-215"]), ("admin", []), ("creating", [])])

@@ -10,7 +10,8 @@
 //! preliminary report to the output files and starts to delete the test volumes. A second signal
 //! stops waiting for that deletion.
 //!
-//! Secrets from the user's files are hidden in the errors, the findings and the driver's log.
+//! Secrets from the user's files are hidden in the errors, the findings and the driver's log. If
+//! there are such secrets, no report quotes that log.
 
 pub(crate) mod manifests;
 mod reports;

@@ -42,8 +42,9 @@ impl Launch {
 /// A log file with the standard output and standard error of a driver. A new file is readable only
 /// by its owner, because a driver may log secrets.
 ///
-/// If [`verify_volumes`](crate::verify_volumes) has secrets, it hides them in the file, and writes
-/// the file only when it reports its results.
+/// If [`verify_volumes`](crate::verify_volumes) has secrets, it writes the file only when it reports
+/// its results, and hides their values there. It cannot hide what the driver derives from a secret,
+/// such as an `Authorization` header, so no report then quotes the log.
 #[derive(Clone, Debug)]
 pub struct DriverLog(Arc<LogFile>);
 
@@ -108,7 +109,7 @@ impl DriverLog {
         redact: impl Fn(&str) -> String + Send + Sync + RefUnwindSafe + UnwindSafe + 'static,
     ) -> io::Result<()> {
         let mut file = temporary_file()?.into_file();
-        file.write_all(self.read_since(0, u64::MAX).as_bytes())?;
+        file.write_all(self.read_all().as_bytes())?;
         _ = self.0.unredacted.set(UnredactedOutput { file, redact: Box::new(redact) });
         self.0.write_redacted();
         Ok(())
@@ -124,9 +125,21 @@ impl DriverLog {
         self.0.end_position()
     }
 
-    /// Returns the output that was written after `position`, but at most its last `max_bytes`.
-    pub(crate) fn read_since(&self, position: u64, max_bytes: u64) -> String {
-        self.0.read_since(position, max_bytes)
+    /// Returns all output, with any secrets in it.
+    pub(crate) fn read_all(&self) -> String {
+        self.0.read_since(0, u64::MAX)
+    }
+
+    /// Returns the output after `position` for a report, but at most its last `max_bytes`. Returns
+    /// `None` if the driver has secrets.
+    pub(crate) fn quote_since(&self, position: u64, max_bytes: u64) -> Option<String> {
+        self.0.unredacted.get().is_none().then(|| self.0.read_since(position, max_bytes))
+    }
+
+    /// Keeps the file, and returns the suffix with which a message names it instead of quoting it.
+    pub(crate) fn reference(&self) -> String {
+        let suffix = self.keep().map(|path| format!("; its output is in {}", path.display()));
+        suffix.unwrap_or_else(|| "; it wrote nothing".to_owned())
     }
 
     fn new(path: PathBuf, file: File, is_kept: bool) -> Self {

@@ -228,9 +228,11 @@ impl<'a> DriverStarter<'a> {
 
     /// Returns the last output of a driver process, as a suffix for an error message.
     fn output_for_message(&self, instance: &DriverInstance) -> String {
-        match self.launcher.log.read_since(instance.log_start, MAX_OUTPUT_BYTES).trim() {
-            "" => "; it wrote nothing".to_owned(),
-            text => format!("; it wrote: {text}"),
+        let log = &self.launcher.log;
+        match log.quote_since(instance.log_start, MAX_OUTPUT_BYTES).as_deref().map(str::trim) {
+            Some("") => "; it wrote nothing".to_owned(),
+            Some(text) => format!("; it wrote: {text}"),
+            None => log.reference(),
         }
     }
 }

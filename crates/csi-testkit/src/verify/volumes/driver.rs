@@ -326,10 +326,10 @@ impl TestedDriver {
         self.log.as_ref().map_or(0, DriverLog::end_position)
     }
 
-    /// Returns the last few lines that the driver has logged after `position`, without secrets.
+    /// Returns the last few lines that the driver has logged after `position`, unless it has secrets.
     pub(super) fn log_lines(&self, position: u64) -> Vec<String> {
-        let text =
-            self.log.as_ref().map(|log| log.read_since(position, 1 << 20)).unwrap_or_default();
+        let text = self.log.as_ref().and_then(|log| log.quote_since(position, 1 << 20));
+        let text = text.unwrap_or_default();
         // The `unshare` of util-linux logs a line about sigprocmask when its child is killed.
         let lines = text
             .lines()
@@ -340,12 +340,11 @@ impl TestedDriver {
         lines
     }
 
-    /// Returns the last lines of the driver's log as a suffix for an error message, or an empty
-    /// string if the log is empty.
+    /// Returns the last lines of the driver's log, or else its path, as a suffix for an error message.
     pub(super) fn last_output(&self) -> String {
         let output = self.log_lines(0).join(" ");
         if output.is_empty() {
-            return output;
+            return self.log.as_ref().map(DriverLog::reference).unwrap_or_default();
         }
         format!("; it wrote: {}", self.text_for_report(&output))
     }

@@ -35,7 +35,7 @@ fn run_shell(command: &str, timeout: Duration, empty_exit_code: Option<i32>) -> 
     let start = Instant::now();
     while start.elapsed() < timeout {
         match shell.try_wait()? {
-            Some(status) if status.success() => return Ok(stdout.read_since(0, u64::MAX)),
+            Some(status) if status.success() => return Ok(stdout.read_all()),
             Some(status)
                 if empty_exit_code.is_some()
                     && status.code() == empty_exit_code
@@ -44,7 +44,7 @@ fn run_shell(command: &str, timeout: Duration, empty_exit_code: Option<i32>) -> 
                 return Ok(String::new());
             }
             Some(status) => {
-                return Err(io::Error::other(format!("{status}: {}", stderr.read_since(0, 4096))));
+                return Err(io::Error::other(format!("{status}: {}", stderr.read_all())));
             }
             None => sleep(Duration::from_millis(2)),
         }

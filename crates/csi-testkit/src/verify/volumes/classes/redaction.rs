@@ -61,7 +61,8 @@ pub(super) fn telltales<'a>(
     let is_other = |value: &str| others.iter().any(|(_, other)| *other == value);
     passwords
         .into_iter()
-        .filter(|(_, value)| is_distinctive(value) && !is_other(value) && !is_public(value))
+        .filter(|(_, value)| is_distinctive(value) && !is_path(value))
+        .filter(|(_, value)| !is_other(value) && !is_public(value))
         .flat_map(|(key, value)| encodings(value).map(|encoded| (key.to_owned(), encoded)))
         .collect()
 }
@@ -91,13 +92,20 @@ fn inner_entries(text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Whether a key names a password, key or token itself, and not its ID, file or owner.
+/// Whether a key names a password or token itself, and not its ID, file or owner.
+///
+/// The last word `key` or `secret` proves nothing, as `labelKey` and `tlsSecret` show, so only
+/// well-known names with these words count.
 fn is_surely_confidential(key: &str) -> bool {
     let key = key.to_lowercase().replace(['_', '-', '.'], "");
-    let ends_with = |words: &[&str]| words.iter().any(|word| key.ends_with(word));
-    let is_id = ends_with(&["accesskey", "publickey"]) && !key.contains("secret");
-    ends_with(&["password", "passwd", "pwd", "pass", "passphrase", "key", "secret", "token"])
-        && !is_id
+    let endings = ["password", "passwd", "passphrase", "token", "apikey", "secretaccesskey"];
+    endings.iter().any(|ending| key.ends_with(ending))
+        || ["pass", "secretkey", "clientsecret", "adminkey", "userkey"].contains(&key.as_str())
+}
+
+/// Whether a value is a path in a directory, such as that of the file with a token.
+fn is_path(value: &str) -> bool {
+    value.trim_start_matches('.').strip_prefix('/').is_some_and(|rest| rest.contains('/'))
 }
 
 /// Whether a key looks like the name of a password, key or token.

@@ -287,12 +287,17 @@ fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let marker = format!("secret-{:016x}", fastrand::u64(..));
     let user_secrets = driver.options.classes.telltale_secrets(&driver.settings.parameters);
     let mut user_keys = BTreeSet::new();
-    let mut has_secret = |text: &str| {
-        let found = user_secrets.iter().filter(|(_, secret)| text.contains(secret));
+    let mut has_secret_except = |text: &str, known_text: &str| {
+        let is_exposed = |secret: &str| text.contains(secret) && !known_text.contains(secret);
+        let found = user_secrets.iter().filter(|(_, secret)| is_exposed(secret));
         let keys: Vec<_> = found.map(|(key, _)| key.as_str()).collect();
         user_keys.extend(&keys);
         !keys.is_empty() || text.contains(&marker)
     };
+    let command_lines =
+        || driver.container.as_ref().map(|container| container.lock().command_lines());
+    // The user's own command can contain a secret, as in `TOKEN=... ./driver`.
+    let started_with = command_lines().unwrap_or_default();
     *driver.marker_secret.lock() = Some(marker.clone());
     let use_volume = || -> CaseResult<String> {
         let volume = testbed.create_mounted_filesystem()?;
@@ -306,19 +311,20 @@ fn test_secrets_are_not_exposed(testbed: &Testbed, _: TestCase) -> CaseResult {
     let context = thread::scope(|scope| {
         let volume_user = scope.spawn(use_volume);
         while !volume_user.is_finished() {
-            if let Some(container) = &driver.container {
-                is_in_arguments |= has_secret(&container.lock().command_lines());
+            if let Some(arguments) = command_lines() {
+                is_in_arguments |= has_secret_except(&arguments, &started_with);
             }
             thread::sleep(Duration::from_millis(2));
         }
         volume_user.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
     *driver.marker_secret.lock() = None;
+    let mut has_secret = |text: &str| has_secret_except(text, "");
     let locations = [
         ("an error", has_secret(&driver.errors.lock())),
         ("the volume's context", context.as_ref().is_ok_and(|context| has_secret(context))),
         // A driver may log a password only at its first login, during an earlier test.
-        ("the log", driver.log.iter().any(|log| has_secret(&log.read_since(0, u64::MAX)))),
+        ("the log", driver.log.iter().any(|log| has_secret(&log.read_all()))),
         ("the arguments of a process", is_in_arguments),
     ];
     let found: Vec<_> = locations
