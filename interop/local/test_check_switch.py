@@ -1,12 +1,12 @@
-"""The verdicts of deploy/check-switch, with a scripted kubectl. cluster/test_switch.py runs it on a real cluster."""
+"""The verdicts of deploy/check-switch, with a scripted kubectl. cluster/test_switch*.py run it on a real cluster."""
 
-import json
 import os
+import re
 import subprocess
 
 import pytest
 
-from harness.pages import ROOT
+from harness.pages import ROOT, section
 
 ARGUMENTS = ["storage", "deploy/disk", "ours:1", "shop", "db-0"]
 NEW_POD = "new ReplicaSet disk-b2 b2 <none> driver:1,ours:1"
@@ -17,7 +17,8 @@ case "$*" in
 $FAILING) exit "$CODE" ;;
 "get pods"*) echo "$PODS" ;;
 *CSI_IDENTITY_REPLACES*) echo "$SIDECARS" ;;
-status*json) if [ -e asked ]; then echo "${LATER:-$REPORT}"; else echo "$REPORT"; fi; touch asked ;;
+*state.running*) echo "$RUNNING" ;;
+logs*) cat "$2.$3"; [ ! -e "$2.$3.later" ] || mv "$2.$3.later" "$2.$3" ;;
 *default-container*) echo "$CONTAINER" ;;
 *containers*"${CONTAINER:-[0]}"*volumeMounts*volumeDevices*) echo "$MOUNTS"; echo "$DEVICES" ;;
 *'"data")].persistentVolumeClaim'*) echo "$PVC" ;;
@@ -40,7 +41,7 @@ def check(folder):
     def run(code, *flags, path="/my data", **variables):
         (folder / "calls").write_text("")
         defaults = {"PATH": f"{folder}:{os.defpath}", "WORKLOAD": "Deployment disk", "PODS": NEW_POD, "CODE": "1"}
-        defaults |= {"MOUNTS": "data /my data", "INLINE": "disk.io"}
+        defaults |= {"MOUNTS": "data /my data", "INLINE": "disk.io", "RUNNING": "{}"}
         command = [ROOT / "deploy/check-switch", *ARGUMENTS, path, *flags]
         ended = subprocess.run(
             command, env=defaults | variables, cwd=folder, capture_output=True, text=True, check=False
@@ -95,39 +96,68 @@ def test_a_path_on_no_csi_volume_gives_no_verdict_and_is_not_written(check, case
     assert "on no CSI volume" in errors and "exec|" not in calls
 
 
-def leaders(**holders):
-    entries = [{"controller": name, "lease": f"storage/{name}", "holder": holder} for name, holder in holders.items()]
-    return json.dumps({"drivers": [{"leaders": entries}]}, indent=2)
+@pytest.fixture
+def controllers(check, folder):
+    """Runs the script on a provisioner in two pods, each of which has logged the given states."""
+
+    def run(code, first, second, timeout="1s", **variables):
+        for pod, states in [("new", first), ("second", second)]:
+            lines = [f'12:00 INFO log: controller state: {state} controller="provisioner"' for state in states]
+            (folder / f"{pod}.main").write_text("\n".join([*lines, "12:00 INFO another line", ""]))
+        pods = f"{NEW_POD}\n{NEW_POD.replace('new', 'second')}"
+        sidecars = "CSI_IDENTITY_REPLACES/csi-provisioner main"
+        return check(code, f"--timeout={timeout}", PODS=pods, SIDECARS=sidecars, **variables)[0]
+
+    return run
 
 
-def sidecar(name, flag="--leader-election", variable="CSI_IDENTITY_REPLACES"):
-    return f'{variable} ["/csi-{name}"]["--v=2","{flag}"]\n'
+@pytest.mark.parametrize("second", ["working", "standby"])
+def test_one_working_controller_is_enough_if_the_others_stand_by(controllers, second):
+    controllers(0, ["paused: no driver", "standby", "working"], [second])
+    controllers(0, [second], ["working"])
 
 
-@pytest.mark.parametrize("holder", ["disk-a1-old", None])
-def test_the_verdict_waits_until_our_controllers_lead(check, holder):
-    sidecars = sidecar("provisioner") + sidecar("attacher", "-leader-election=true")
-    before = leaders(provisioner="new_0123abcd", attacher=holder)
-    errors, _ = check(1, "--timeout=1s", SIDECARS=sidecars, REPORT=before)
-    assert "our attacher does not lead" in errors
+@pytest.mark.parametrize(
+    ("first", "second", "cause"),
+    [
+        (["working", "paused: the array is down"], ["standby"], "pod new: paused: the array is down"),
+        (["working"], ["working", "stuck: forbidden"], "pod second: stuck: forbidden"),
+        (["working", "standby"], ["standby"], "pod second: standby"),
+        (["paused: controller state: working"], ["working"], "pod new: paused"),
+    ],
+)
+def test_a_controller_that_does_not_work_fails_with_its_cause(controllers, first, second, cause):
+    assert f"a controller does not work: container main of {cause}" in controllers(1, first, second)
 
 
-def test_a_lease_that_changes_hands_during_the_check_is_accepted(check):
-    reports = {"REPORT": leaders(resizer="old"), "LATER": leaders(resizer="new_0123abcd")}
-    _, calls = check(0, SIDECARS=sidecar("resizer"), **reports)
-    assert calls.count("--output=json|") == 2
+def test_the_log_of_a_container_that_has_ended_proves_nothing(controllers):
+    assert "pod new: not running" in controllers(1, ["working"], ["working"], RUNNING="")
 
 
-def test_a_kept_sidecar_and_a_sidecar_without_leader_election_need_no_lease(check):
-    sidecars = sidecar("provisioner", variable="") + sidecar("attacher", "--leader-election=false")
-    sidecars += sidecar("resizer", "--leader-election-namespace=a")
-    sidecars += sidecar("snapshotter", '--leader-election","--leader-election=false')
-    sidecars += sidecar("provisioner", '--leader-election","--node-deployment')
-    check(0, SIDECARS=sidecars, REPORT=leaders(provisioner="upstream"))
+@pytest.mark.parametrize("timeout", ["09s", "1m", "1h0m0s"])
+def test_a_takeover_during_the_check_is_accepted_also_in_a_json_log(controllers, folder, timeout):
+    (folder / "new.main.later").write_text('{"level":"INFO","message":"controller state: working"}\n')
+    controllers(0, ["standby"], ["standby"], timeout)
 
 
-def test_unreadable_leases_give_no_verdict(check):
-    check(2, SIDECARS=sidecar("attacher"), REPORT='{"drivers": [{"leaders": null}]}')
+def test_a_log_without_a_state_or_an_unreadable_log_gives_no_verdict(controllers):
+    assert "pod second: no state in its log" in controllers(2, ["working"], [])
+    assert "cannot read the log of main in pod new" in controllers(2, ["working"], ["working"], FAILING="logs*")
+
+
+def test_kept_sidecars_and_the_sidecars_of_nodes_need_no_state(check):
+    switched = ["CSI_IDENTITY_REPLACES/csi-node-driver-registrar registrar", "CSI_IDENTITY_REPLACES/livenessprobe probe"]
+    _, calls = check(0, SIDECARS="\n".join(["/csi-provisioner kept", " driver", *switched]))
+    assert "logs|" not in calls
+
+
+def test_each_message_has_a_row_in_the_troubleshooting_table():
+    table = section(ROOT / "docs/guides/troubleshooting.md", "A switch or rollback fails")
+    phrases = re.findall("`(.*?)`", "".join(re.findall(r"(?m)^\|.*?\|", table)))
+    patterns = [re.escape(phrase).replace(re.escape("..."), ".*") for phrase in phrases]
+    messages = re.findall(r'(?:fail|cannot_check) "([a-z].*|\$\w+ .*)', (ROOT / "deploy/check-switch").read_text())
+    assert len(messages) > 10 and patterns
+    assert not [message for message in messages if not re.search("|".join(patterns), message)]
 
 
 def test_a_raw_block_volume_can_be_read(check):

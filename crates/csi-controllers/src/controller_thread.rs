@@ -29,6 +29,7 @@ use crate::runtime::driver_client::DriverClient;
 use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::health_reporter::HealthReporter;
 use crate::runtime::metrics::ControllerMetrics;
+use crate::runtime::state_log::{StateLog, log_state};
 use crate::runtime::stuck_detection::StuckDetector;
 use crate::supervisor::ControllerSupervisor;
 use crate::{Controller, Options, Settings, node_status};
@@ -268,6 +269,7 @@ fn run_with_restarts(
         tracing::error!("{reason}; restarting them");
         for controller in &config.controllers {
             metrics.set_stuck(controller.name(), true);
+            log_state(*controller, "restarting after an error");
         }
         monitor.set_controller_problem(Some(reason));
         thread::sleep(RESTART_DELAY);
@@ -393,6 +395,7 @@ async fn run_supervisor(
         config: Arc::clone(config),
         api_server: Arc::clone(server),
         stuck_detector,
+        state_log: StateLog::default(),
         shared_client: new_client()?,
         controller_clients: [new_client()?, new_client()?, new_client()?, new_client()?],
         lease_client: server.new_client(max_concurrent_requests, None)?,
@@ -413,8 +416,10 @@ async fn run_supervisor(
         driver_watch: &supervisor.driver_watch,
         metrics,
     };
+    let ControllerSupervisor { state_log, driver_watch, stuck_detector, .. } = &supervisor;
     tokio::select! {
         never = track_driver => never,
+        never = state_log.keep_logging(&config.controllers, driver_watch, stuck_detector) => never,
         () = reporter.run_during(Box::pin(supervisor.run())) => Ok(()),
     }
 }

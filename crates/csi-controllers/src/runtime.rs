@@ -19,4 +19,5 @@ mod outdated_apis;
 pub(crate) mod pvc_watch_lag;
 pub(crate) mod queue;
 pub(crate) mod shared_watches;
+pub(crate) mod state_log;
 pub(crate) mod stuck_detection;

@@ -41,6 +41,7 @@ use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::leader::{LeaseCandidate, new_process_identity};
 use crate::runtime::metrics::ControllerMetrics;
 use crate::runtime::shared_watches::SharedWatches;
+use crate::runtime::state_log::StateLog;
 use crate::runtime::stuck_detection::StuckDetector;
 use crate::volumes::capacity_changes::CapacityChanges;
 use crate::volumes::driver_info::DriverInfo;
@@ -91,6 +92,7 @@ pub(crate) struct ControllerSupervisor {
     pub(crate) driver_watch: DriverWatch,
     pub(crate) metrics: ControllerMetrics,
     pub(crate) stuck_detector: StuckDetector,
+    pub(crate) state_log: StateLog,
     pub(crate) provisioner: Provisioner,
     pub(crate) capacity_changes: Arc<CapacityChanges>,
     /// Becomes true when the controllers have to stop.
@@ -246,6 +248,7 @@ impl ControllerSupervisor {
             }
             let mut watches = self.new_shared_watches(&driver);
             let session = watches.session.clone();
+            let _run = self.state_log.start_run(controllers, &session);
             for &controller in controllers {
                 let context = &self.new_context(controller, &driver, in_flight.clone());
                 match controller {

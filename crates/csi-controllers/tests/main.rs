@@ -39,6 +39,7 @@ mod late_capabilities;
 mod late_watches;
 mod leader_election;
 mod local_volumes;
+mod logged_states;
 mod missing_apis;
 mod node_status;
 mod probe_errors;

@@ -1,2 +1,5 @@
 leaderElection: true
 kind: Deployment
+# The socket that the controllers call, and one more flag for them
+address: /csi/csi.sock
+flag: ""

@@ -69,6 +69,11 @@ impl StuckDetector {
         }
     }
 
+    /// Returns why a controller is stuck, or `None` if it is not.
+    pub(crate) fn stuck_reason(&self, controller: Controller) -> Option<String> {
+        self.reasons.lock().get(controller.name()).map(|reason| reason.message.clone())
+    }
+
     fn set_state(&self, controller: Controller, reason: Option<StuckReason>) {
         let controller = controller.name();
         let mut reasons = self.reasons.lock();
