@@ -206,6 +206,13 @@ def test_https_api_needs_a_trusted_certificate(is_trusted, start, folder, monkey
     assert is_trusted or "invalid peer certificate" in response
 
 
+def test_an_unusable_system_certificate_is_skipped(start, folder, monkeypatch):
+    (folder / "crt").write_text("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+    monkeypatch.setenv("SSL_CERT_FILE", str(folder / "crt"))
+    code, response = start().create()
+    assert code == "OK", response
+
+
 def test_ids_and_names_are_escaped_in_urls(start):
     cloud = start()
     id = cloud.existing()

@@ -70,7 +70,9 @@ impl Cloud {
 fn http_client() -> reqwest::Client {
     #[allow(deprecated, reason = "no post-quantum key exchange, but csi-controllers uses it too")]
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let roots = rustls_native_certs::load_native_certs().certs;
+    let mut roots = rustls_native_certs::load_native_certs().certs;
+    // One unusable certificate would make the whole client fail.
+    roots.retain(|root| rustls::RootCertStore::empty().add(root.clone()).is_ok());
     let roots = roots.iter().flat_map(|root| reqwest::Certificate::from_der(root));
-    reqwest::Client::builder().tls_certs_only(roots).build().expect("cannot use a CA certificate")
+    reqwest::Client::builder().tls_certs_only(roots).build().expect("cannot create the HTTP client")
 }
