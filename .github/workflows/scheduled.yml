@@ -28,6 +28,7 @@ jobs:
       - name: Make room for the builds
         run: sudo rm --recursive --force /usr/local/lib/android /usr/share/dotnet
       - uses: ./.github/actions/tools
+      - run: scripts/runner maven
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with: {init-shell: none}
       - run: scripts/runner as-root .ci/scheduled
