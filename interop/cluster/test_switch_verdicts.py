@@ -112,13 +112,14 @@ def run_check(user, timeout, variables=""):
 
 
 def expect_success(user, variables=""):
-    output = run_check(user, "60s", variables)
+    output = run_check(user, "2m", variables)
     assert output.endswith("\nswitched\n0\n"), output
     return output
 
 
 def expect_failure(user, cause):
-    output = run_check(user, "30s")
+    user.run("kubectl rollout status $WORKLOAD -n $NAMESPACE --timeout=2m")
+    output = run_check(user, "10s")
     assert re.search(f"\na controller does not work: .*{cause}.*\nsee .*\n1\n$", output), output
 
 

@@ -42,6 +42,7 @@ def check(folder):
         (folder / "calls").write_text("")
         defaults = {"PATH": f"{folder}:{os.defpath}", "WORKLOAD": "Deployment disk", "PODS": NEW_POD, "CODE": "1"}
         defaults |= {"MOUNTS": "data /my data", "INLINE": "disk.io", "RUNNING": "{}"}
+        defaults |= {"SIDECARS": "CSI_IDENTITY_REPLACES/livenessprobe probe"}
         command = [ROOT / "deploy/check-switch", *ARGUMENTS, path, *flags]
         ended = subprocess.run(
             command, env=defaults | variables, cwd=folder, capture_output=True, text=True, check=False
@@ -100,38 +101,47 @@ def test_a_path_on_no_csi_volume_gives_no_verdict_and_is_not_written(check, case
 def controllers(check, folder):
     """Runs the script on a provisioner in two pods, each of which has logged the given states."""
 
-    def run(code, first, second, timeout="1s", **variables):
+    def run(code, first, second, timeout="1s", kind="Deployment", **variables):
         for pod, states in [("new", first), ("second", second)]:
             lines = [f'12:00 INFO log: controller state: {state} controller="provisioner"' for state in states]
             (folder / f"{pod}.main").write_text("\n".join([*lines, "12:00 INFO another line", ""]))
         pods = f"{NEW_POD}\n{NEW_POD.replace('new', 'second')}"
+        if kind == "DaemonSet":
+            pods = pods.replace("ReplicaSet disk-b2", "DaemonSet disk")
+        variables |= {"WORKLOAD": f"{kind} disk"}
         sidecars = "CSI_IDENTITY_REPLACES/csi-provisioner main"
         return check(code, f"--timeout={timeout}", PODS=pods, SIDECARS=sidecars, **variables)[0]
 
     return run
 
 
-@pytest.mark.parametrize("second", ["working", "standby"])
-def test_one_working_controller_is_enough_if_the_others_stand_by(controllers, second):
+# Some drivers elect a leader themselves, and open their socket only in that pod.
+@pytest.mark.parametrize("second", ["working", "standby", "paused: waiting for the driver"])
+def test_one_working_replica_is_enough(controllers, second):
     controllers(0, ["paused: no driver", "standby", "working"], [second])
     controllers(0, [second], ["working"])
+
+
+def test_in_a_daemon_set_each_pod_must_work_or_stand_by(controllers):
+    controllers(0, ["working"], ["standby"], kind="DaemonSet")
+    assert "pod second: stuck: forbidden" in controllers(1, ["working"], ["stuck: forbidden"], kind="DaemonSet")
 
 
 @pytest.mark.parametrize(
     ("first", "second", "cause"),
     [
-        (["working", "paused: the array is down"], ["standby"], "pod new: paused: the array is down"),
-        (["working"], ["working", "stuck: forbidden"], "pod second: stuck: forbidden"),
-        (["working", "standby"], ["standby"], "pod second: standby"),
-        (["paused: controller state: working"], ["working"], "pod new: paused"),
+        (["working", "paused: the array is down"], ["standby"], " of pod new: paused: the array is down"),
+        (["standby"], ["working", "stuck: forbidden"], " of pod second: stuck: forbidden"),
+        (["working", "standby"], ["standby"], ": standby in all pods"),
+        (["paused: controller state: working"], ["standby"], " of pod new: paused"),
     ],
 )
 def test_a_controller_that_does_not_work_fails_with_its_cause(controllers, first, second, cause):
-    assert f"a controller does not work: container main of {cause}" in controllers(1, first, second)
+    assert f"a controller does not work: container main{cause}" in controllers(1, first, second)
 
 
 def test_the_log_of_a_container_that_has_ended_proves_nothing(controllers):
-    assert "pod new: not running" in controllers(1, ["working"], ["working"], RUNNING="")
+    assert "pod second: not running" in controllers(1, ["working"], ["working"], RUNNING="")
 
 
 @pytest.mark.parametrize("timeout", ["09s", "1m", "1h0m0s"])
@@ -141,8 +151,13 @@ def test_a_takeover_during_the_check_is_accepted_also_in_a_json_log(controllers,
 
 
 def test_a_log_without_a_state_or_an_unreadable_log_gives_no_verdict(controllers):
-    assert "pod second: no state in its log" in controllers(2, ["working"], [])
+    assert "pod second: no state in its log" in controllers(2, ["standby"], [])
     assert "cannot read the log of main in pod new" in controllers(2, ["working"], ["working"], FAILING="logs*")
+
+
+def test_a_workload_whose_controllers_are_unknown_gives_no_verdict(check):
+    errors, _ = check(2, SIDECARS=" driver\n provisioner")
+    assert "is not an output of switch" in errors
 
 
 def test_kept_sidecars_and_the_sidecars_of_nodes_need_no_state(check):
@@ -155,7 +170,7 @@ def test_each_message_has_a_row_in_the_troubleshooting_table():
     table = section(ROOT / "docs/guides/troubleshooting.md", "A switch or rollback fails")
     phrases = re.findall("`(.*?)`", "".join(re.findall(r"(?m)^\|.*?\|", table)))
     patterns = [re.escape(phrase).replace(re.escape("..."), ".*") for phrase in phrases]
-    messages = re.findall(r'(?:fail|cannot_check) "([a-z].*|\$\w+ .*)', (ROOT / "deploy/check-switch").read_text())
+    messages = re.findall(r'(?:fail|cannot_check|stop ".*?") "([a-z].*|\$\w+ .*)', (ROOT / "deploy/check-switch").read_text())
     assert len(messages) > 10 and patterns
     assert not [message for message in messages if not re.search("|".join(patterns), message)]
 
