@@ -195,7 +195,10 @@ def test_the_error_of_a_list_command_is_redacted_before_it_is_cut(ours, programs
         ("tlsSecret: array-tls-2027", []),
         ("clientKey: /etc/array/client.key", []),
         ("token: /var/run/secrets/array", []),
+        ("cacheBypass: large-files-2", []),
         ("token: tr0ub4dor-3", ["CSI-ID-215"]),
+        ("DB_PASS: tr0ub4dor-3", ["CSI-ID-215"]),
+        ("chapSecret: tr0ub4dor-3", ["CSI-ID-215"]),
         ("arrayPassword: tr0ub4dor-3", ["CSI-ID-215"]),
     ],
 )

@@ -98,9 +98,11 @@ fn inner_entries(text: &str) -> impl Iterator<Item = (&str, &str)> {
 /// well-known names with these words count.
 fn is_surely_confidential(key: &str) -> bool {
     let key = key.to_lowercase().replace(['_', '-', '.'], "");
-    let endings = ["password", "passwd", "passphrase", "token", "apikey", "secretaccesskey"];
-    endings.iter().any(|ending| key.ends_with(ending))
-        || ["pass", "secretkey", "clientsecret", "adminkey", "userkey"].contains(&key.as_str())
+    let ends_with = |words: &[&str]| words.iter().any(|word| key.ends_with(word));
+    (ends_with(&["password", "passwd", "pwd", "pass", "passphrase", "token"])
+        && !ends_with(&["bypass"]))
+        || ends_with(&["apikey", "secretaccesskey", "accountkey", "chapsecret"])
+        || ["secretkey", "clientsecret", "adminkey", "userkey"].contains(&key.as_str())
 }
 
 /// Whether a value is a path in a directory, such as that of the file with a token.
