@@ -54,8 +54,7 @@ impl ApiServerProxy {
             let advice = "write /, ?, # and @ in its user and password as %2F, %3F, %23 and %40";
             return Err(ConnectError(format!("invalid {origin}: {advice}")));
         }
-        #[allow(deprecated, reason = "its new name `build_lossy` is missing in hyper-util 0.1.21")]
-        let proxy = Matcher::builder().all(url).build().intercept(server);
+        let proxy = Matcher::builder().all(url).build_lossy().intercept(server);
         let proxy = proxy.and_then(|intercept| match intercept.uri().scheme_str() {
             Some("http" | "https") => Some(Self::Http(intercept)),
             Some("socks5" | "socks5h") => Some(Self::Socks(intercept)),
