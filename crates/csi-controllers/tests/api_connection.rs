@@ -7,14 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::{Body, Bytes};
+use axum::middleware::map_response;
 use csi_controllers::Controller;
 use csi_controllers::test_support::{self, Dialer};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use http::{Request, Response, Version};
+use h2::Reason;
+use http::{Request, Response, Uri, Version};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use parking_lot::Mutex;
@@ -32,7 +36,7 @@ use tokio::time::{self, Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::fake_api_server::FakeApiServer;
-use crate::{captured_log, hold_clock};
+use crate::{TestCluster, captured_log, eventually, hold_clock, shared_volumes};
 
 /// The ALPN protocols of a server that supports only HTTP/1.1.
 const HTTP1: &[&str] = &["http/1.1"];
@@ -188,6 +192,23 @@ pub(crate) async fn listen_with_tls(dialer: Dialer, user: Value) -> kube::Config
         }
     });
     config
+}
+
+/// Makes the controllers of `cluster` connect to `router` in memory, with TLS and HTTP/2.
+pub(crate) fn serve_with_http2(cluster: &mut TestCluster, router: Router) {
+    cluster.options.api_server = Some(tls_config("127.0.0.1", json!({})));
+    let tls = tls_acceptor("server", HTTP2);
+    cluster.dialer = Arc::new(move || {
+        let (client, server) = duplex(1 << 16);
+        let handshake = tls.accept(server);
+        let service = TowerToHyperService::new(router.clone());
+        tokio::spawn(async move {
+            let Ok(stream) = handshake.await else { return };
+            let builder = auto::Builder::new(TokioExecutor::new());
+            _ = builder.serve_connection(TokioIo::new(stream), service).await;
+        });
+        client
+    });
 }
 
 fn tls_config(address: &str, user: Value) -> kube::Config {
@@ -395,7 +416,7 @@ async fn idle_watches_stay_open_on_one_http2_connection_and_fail_when_that_conne
 async fn a_watch_moves_to_a_new_connection_if_the_periodic_health_check_of_its_connection_returns_500()
  {
     let server = TlsServer::start("server", HTTP2).await;
-    let mut cluster = crate::TestCluster::start().await;
+    let mut cluster = TestCluster::start().await;
     cluster.options.api_server = Some(server.config());
     cluster.dialer = Arc::clone(&server.dialer);
     cluster.options.controllers = vec![Controller::Resizer];
@@ -408,7 +429,7 @@ async fn a_watch_moves_to_a_new_connection_if_the_periodic_health_check_of_its_c
         let matching = matching.filter(|request| !request.uri.contains("sendInitialEvents"));
         matching.map(|request| request.connection).collect()
     };
-    crate::eventually("a second watch starts", || connections_for("watch=true").len() > 1).await;
+    eventually("a second watch starts", || connections_for("watch=true").len() > 1).await;
     let watch_connections = connections_for("watch=true");
     assert_eq!(connections_for("csi-identity-check")[0], watch_connections[0]);
     assert_ne!(watch_connections[0], watch_connections[1]);
@@ -601,7 +622,7 @@ async fn a_kubeconfig_exec_plugin_runs_again_only_after_a_401_or_when_its_token_
 #[tokio::test]
 async fn the_kubeconfig_exec_plugin_runs_only_once_for_all_api_clients_of_the_controllers() {
     let server = TlsServer::start("server", HTTP2).await;
-    let mut cluster = crate::shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     cluster.options.cluster.as_mut().unwrap().leader_election = true;
     let user = server.exec_plugin_user(json!({"token": "fresh"}));
     cluster.options.api_server = Some(tls_config("127.0.0.1", user));
@@ -612,7 +633,7 @@ async fn the_kubeconfig_exec_plugin_runs_only_once_for_all_api_clients_of_the_co
         client
     });
     cluster.run_controllers();
-    crate::eventually("the PVCs are listed", || {
+    eventually("the PVCs are listed", || {
         cluster.api.request_count("WATCH persistentvolumeclaims") > 0
     })
     .await;
@@ -641,4 +662,77 @@ async fn a_server_without_tls_gets_the_impersonation_but_no_credentials() {
         assert_eq!(api.last_headers()["impersonate-user"], "reader");
         assert_eq!(captured_log::count("the credentials are ignored"), 1);
     }
+}
+
+#[tokio::test]
+async fn the_headers_from_a_kubeconfig_can_have_text_outside_ascii() {
+    let provider = |name| json!({"auth-provider": {"name": name, "config": {"id-token": "运维"}}});
+    for (user, header, expected) in [
+        (json!({"as": "运维"}), "impersonate-user", &["运维"][..]),
+        (json!({"as": "me", "as-uid": "é"}), "impersonate-uid", &["é"]),
+        (json!({"as": "me", "as-groups": ["运维", "a"]}), "impersonate-group", &["运维", "a"]),
+        (
+            json!({"as": "me", "as-user-extra": {"acme.io/é 1%": ["运维", "a"]}}),
+            "impersonate-extra-acme.io%2f%c3%a9%201%25",
+            &["运维", "a"],
+        ),
+        (json!({"token": "运维"}), "authorization", &["Bearer 运维"]),
+        (json!({"username": "运维", "password": "é"}), "authorization", &["Basic 6L+Q57u0OsOp"]),
+        (provider("oidc"), "authorization", &["Bearer 运维"]),
+        (provider("gcp"), "authorization", &["Bearer 运维"]),
+    ] {
+        let api = FakeApiServer::new();
+        let client = csi_controllers::connect(listen_with_tls(api.dialer(), user).await).unwrap();
+        kube::Api::<Node>::all(client).list(&Default::default()).await.unwrap();
+        let headers = api.last_headers();
+        let values = headers.get_all(header).iter();
+        let values = Vec::from_iter(values.map(|value| str::from_utf8(value.as_bytes()).unwrap()));
+        assert_eq!(values, expected, "{header}");
+    }
+}
+
+/// Runs a provisioner behind a gateway that ends the response to each matching request with a
+/// reset, two seconds after it has begun.
+async fn run_behind_resetting_gateway(is_reset: fn(&str) -> bool, reason: Reason) -> TestCluster {
+    let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
+    let gateway = map_response(move |uri: Uri, mut response: Response<Body>| async move {
+        if !is_reset(&uri.to_string()) {
+            return response;
+        }
+        response.headers_mut().remove("content-length");
+        response.map(|body| {
+            let data = body.into_data_stream().map(|chunk| Ok(chunk.unwrap()));
+            let data =
+                data.chain(stream::pending()).take_until(time::sleep(Duration::from_secs(2)));
+            Body::from_stream(data.chain(stream::iter([Err(h2::Error::from(reason))])))
+        })
+    });
+    let router = cluster.api.router().layer(gateway);
+    serve_with_http2(&mut cluster, router);
+    cluster.run_controllers();
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_that_a_gateway_resets_resumes_and_warns_only_if_the_reset_names_an_error() {
+    for reason in [Reason::NO_ERROR, Reason::INTERNAL_ERROR] {
+        let cluster = run_behind_resetting_gateway(|uri| uri.contains("watch=true"), reason).await;
+        time::sleep(Duration::from_secs(20)).await;
+        cluster.create_pvc("data", &[]);
+        eventually("the PVC is bound", || cluster.is_bound("data")).await;
+        let watches = cluster.api.request_count("WATCH persistentvolumeclaims");
+        assert!((3..=11).contains(&watches), "{watches}");
+        assert_eq!(captured_log::count("cannot watch") == 0, reason == Reason::NO_ERROR);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_a_gateway_resets_is_an_error_even_if_the_reset_names_no_error() {
+    let is_list = |uri: &str| uri.contains("/persistentvolumeclaims?");
+    let cluster = run_behind_resetting_gateway(is_list, Reason::NO_ERROR).await;
+    // The streamed list is cut off too, because its end is never marked.
+    cluster.api.ignore_streamed_lists();
+    let warning = "cannot watch persistentvolumeclaims, retrying: API server: connection lost";
+    eventually(warning, || captured_log::count(warning) > 0).await;
+    assert_eq!(cluster.api.request_count("GET persistentvolumeclaims"), 1);
 }

@@ -256,7 +256,7 @@ impl FakeApiServer {
         Self::dialer_for(self.router().layer(from_fn(delay_list)))
     }
 
-    fn dialer_for(router: Router) -> Dialer {
+    pub(crate) fn dialer_for(router: Router) -> Dialer {
         let service = TowerToHyperService::new(router);
         Arc::new(move || {
             let (client, server) = duplex(1 << 16);
@@ -524,7 +524,7 @@ impl FakeApiServer {
         object
     }
 
-    fn router(&self) -> Router {
+    pub(crate) fn router(&self) -> Router {
         Router::new()
             .fallback(handle_request)
             .layer(map_request_with_state(self.clone(), hang_if_requested))
@@ -931,7 +931,7 @@ fn patched(server: &FakeApiServer, mut object: Value, patch: &Value) -> Value {
 }
 
 /// Returns an HTTP error response with a Kubernetes `Status` object as its body.
-fn error_response(code: u16, reason: &str, message: &str) -> Response {
+pub(crate) fn error_response(code: u16, reason: &str, message: &str) -> Response {
     let headers = [("Retry-After", "1")];
     let status = axum::Json(status_object(code, reason, message));
     (StatusCode::from_u16(code).unwrap(), headers, status).into_response()

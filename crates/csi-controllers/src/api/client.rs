@@ -126,6 +126,8 @@ impl ApiServer {
         if config.headers.iter().all(|(name, _)| name != USER_AGENT) {
             config.headers.push((USER_AGENT, HeaderValue::from_static(DEFAULT_USER_AGENT)));
         }
+        config.headers.extend(credentials::take_impersonation_headers(&mut config.auth_info)?);
+        credentials::replace_provider_with_non_ascii_token(&mut config.auth_info);
         let proxy = ApiServerProxy::choose(&config, |name| env::var(name).ok())?;
         let tls = TlsSettings::new(&config, proxy.is_some())?;
         let credentials_provider =

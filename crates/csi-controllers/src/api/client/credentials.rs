@@ -16,7 +16,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use csi_identity::read_limited;
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue};
 use kube::config::{AuthInfo, ExecConfig};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
@@ -259,6 +259,44 @@ pub(super) fn remove_credentials(user: &mut AuthInfo) {
     }
 }
 
+/// Removes a user's impersonation, and returns it as headers. kube would reject a value outside
+/// ASCII, which client-go sends as UTF-8.
+pub(super) fn take_impersonation_headers(
+    user: &mut AuthInfo,
+) -> Result<Vec<(HeaderName, HeaderValue)>, ConnectError> {
+    let mut settings = vec![
+        ("as", "user".to_owned(), Vec::from_iter(user.impersonate.take())),
+        ("as-uid", "uid".to_owned(), Vec::from_iter(user.impersonate_uid.take())),
+        ("as-groups", "group".to_owned(), user.impersonate_groups.take().unwrap_or_default()),
+    ];
+    for (key, values) in user.impersonate_user_extra.take().unwrap_or_default() {
+        settings.push(("as-user-extra", format!("extra-{}", escape_header_name(&key)), values));
+    }
+    let mut headers = Vec::new();
+    for (setting, suffix, values) in settings {
+        let invalid = || ConnectError(format!("invalid {setting}: expected one line of text"));
+        let name = HeaderName::try_from(format!("impersonate-{suffix}")).map_err(|_| invalid())?;
+        for value in values {
+            let value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid())?;
+            headers.push((name.clone(), value));
+        }
+    }
+    Ok(headers)
+}
+
+/// Turns the `id-token` of an `auth-provider` into the user's own token if it has text outside
+/// ASCII, at which kube would panic.
+pub(super) fn replace_provider_with_non_ascii_token(user: &mut AuthInfo) {
+    let token = user.auth_provider.as_ref().and_then(|provider| provider.config.get("id-token"));
+    if let Some(token) = token
+        && !token.is_ascii()
+    {
+        user.token = Some(token.as_str().into());
+        user.token_file = None;
+        user.auth_provider = None;
+    }
+}
+
 /// Reads a kubeconfig value that is either inline as Base64 (`KEY-data`) or in a file (`KEY`).
 /// `key` is the name of the setting, for error messages. The inline value takes precedence. Returns
 /// `None` if neither is set.
@@ -308,6 +346,18 @@ fn bearer_header(token: &[u8]) -> Result<Option<HeaderValue>, ConnectError> {
         .map_err(|_| ConnectError("invalid token: expected one line of text".to_owned()))?;
     value.set_sensitive(true);
     Ok(Some(value))
+}
+
+/// Percent-encodes `%` and each byte that a header's name cannot contain, as client-go does.
+fn escape_header_name(text: &str) -> String {
+    let escape = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || b"!#$&'*+-.^_`|~".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
+    text.bytes().map(escape).collect()
 }
 
 /// Parses a client certificate and its key from PEM. Fails if only one of the two is present.

@@ -105,6 +105,10 @@ impl Body for LimitedBody {
             return Poll::Ready(self.buffered.take().map(|bytes| Ok(Frame::data(bytes))));
         };
         let frame = match Pin::new(body).poll_frame(context) {
+            // Some gateways end a watch in this way. Any other response would be incomplete.
+            Poll::Ready(Some(Err(error))) if self.is_watch && is_reset_without_error(&error) => {
+                None
+            }
             Poll::Ready(frame) => {
                 frame.map(|result| self.check_size(result.map_err(connection_lost_error)?))
             }
@@ -126,6 +130,12 @@ impl Body for LimitedBody {
         }
         Poll::Ready(frame)
     }
+}
+
+/// Whether the peer has ended an HTTP/2 stream early, with the code `NO_ERROR`.
+fn is_reset_without_error(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<h2::Error>());
+    cause.and_then(h2::Error::reason) == Some(h2::Reason::NO_ERROR)
 }
 
 /// Puts "connection lost" in front of an error that occurred while a response body was read. The
