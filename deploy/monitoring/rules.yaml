@@ -178,7 +178,7 @@ spec:
             summary: A controller of a CSI driver is stuck.
             description: >-
               The {{ $labels.controller }} of {{ $labels.job }} on {{ $labels.instance }} cannot use the API server.
-              Its log and /healthz/leader-election show the reason.
+              Its log shows the reason.
 
         # Prometheus renames the object's namespace to exported_namespace, because the target has a namespace label too.
         - alert: CSIObjectWaiting

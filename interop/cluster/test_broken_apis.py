@@ -68,6 +68,8 @@ def test_a_broken_snapshot_api_stops_neither_the_other_controllers_nor_status(st
     report = json.loads(ended.stdout)
     [driver] = report["drivers"]
     assert (ended.returncode, len(driver["leaders"]), driver["claims"], driver["snapshots"]) == (0, 4, [], None)
+    until("the snapshotter hands over", lambda: "released a Lease" in LOG.read_text(), 60)
+    assert all("external-snapshotter" in line for line in re.findall(r"(?:released|lost) a Lease.*", LOG.read_text()))
     assert any(re.match(f"volumesnapshotcontents: not checked: .*({cause})", line) for line in report["unchecked"])
 
 

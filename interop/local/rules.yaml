@@ -261,8 +261,7 @@ tests:
             exp_annotations:
               summary: A controller of a CSI driver is stuck.
               description: >-
-                The attacher of disk on a cannot use the API server. Its log and /healthz/leader-election
-                show the reason.
+                The attacher of disk on a cannot use the API server. Its log shows the reason.
 
   - name: stuck call
     interval: 1m

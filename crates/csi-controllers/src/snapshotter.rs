@@ -100,9 +100,11 @@ fn manage_contents(
     let adoption_listener =
         adopts_contents.then(|| node_adoption::start(watches, Arc::clone(&reconciler)));
     let node_count = adopts_contents.then(|| watches.node_count());
-    // The watch of groups is not essential, because many Helm charts grant no permissions for them.
-    let has_snapshots = context.driver.has_capability(ControllerCapability::CreateDeleteSnapshot);
-    let is_essential = has_snapshots && api_versions == [SnapshotKind::Single];
+    let is_essential = if api_versions == [SnapshotKind::Single] {
+        context.driver.has_capability(ControllerCapability::CreateDeleteSnapshot)
+    } else {
+        context.driver.has_group_snapshots
+    };
     let session = watches.session.clone();
     watches.spawn(async move {
         let run_watch = |label_selector, initial_sync, listener| {
@@ -188,7 +190,7 @@ async fn wait_for_crds(
         }
         let is_blocking = health.failure().is_some_and(|failure| failure.is_blocking);
         // Groups are checked less often, because most clusters never get their CRDs.
-        let interval = if is_for_groups { CRD_POLL_INTERVAL * 6 } else { CRD_POLL_INTERVAL };
+        let interval = CRD_POLL_INTERVAL * if is_for_groups && !is_blocking { 6 } else { 1 };
         sleep(interval.mul_f64(0.75 + fastrand::f64() / 4.0)).await;
         if !is_blocking && let Some(node_count) = node_count {
             sleep(node_count.random_delay(CRD_POLL_DELAY_PER_NODE).await).await;

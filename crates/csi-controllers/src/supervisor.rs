@@ -179,6 +179,7 @@ impl ControllerSupervisor {
             let Some(reason) = reason else { continue };
             if reason == ReleaseReason::ControllerStuck {
                 candidate.let_others_lead_first();
+                stuck_detector.on_handover(*controller);
             }
             let release_timeout = config.settings.leader_election_renew_deadline;
             if !*self.stop.borrow() {

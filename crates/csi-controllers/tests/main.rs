@@ -22,6 +22,7 @@ mod api_connection;
 mod api_server_outages;
 mod attachments;
 mod blocked_objects;
+mod broken_snapshot_api;
 mod captured_log;
 mod deletion;
 mod driver_outages;

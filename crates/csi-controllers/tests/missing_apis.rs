@@ -30,7 +30,7 @@ async fn health_after_two_minutes(cluster: &TestCluster) -> (String, String) {
 }
 
 /// Returns a cluster with the controllers and flags of `deploy/controller.yaml`.
-async fn start_with_all_controllers() -> TestCluster {
+pub(crate) async fn start_with_all_controllers() -> TestCluster {
     let mut cluster = shared_volumes::start_shared_cluster(Controller::Provisioner).await;
     let others = [Controller::Attacher, Controller::Resizer, Controller::Snapshotter];
     cluster.options.controllers.extend(others);

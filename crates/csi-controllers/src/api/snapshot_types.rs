@@ -14,6 +14,10 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 pub(crate) const SNAPSHOT_API_GROUP: &str = "snapshot.storage.k8s.io";
+/// The name of the resource of VolumeSnapshotContents.
+pub(crate) const CONTENTS_RESOURCE: &str = "volumesnapshotcontents";
+/// The name of the resource of VolumeGroupSnapshotContents.
+pub(crate) const GROUP_CONTENTS_RESOURCE: &str = "volumegroupsnapshotcontents";
 
 /// A user's request for a snapshot, with only the fields that the controllers need.
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -4,23 +4,23 @@
 //! controller cannot work without, the test of the watches' connection, or the requests for its
 //! Lease. A missing RBAC permission counts as a failure, but a missing CRD does not.
 //!
-//! If the API server cannot serve the snapshot API, only the snapshotter is stuck. It keeps its
-//! Lease and passes the health check, because neither another replica nor a restart would help,
-//! and a restart would interrupt the other controllers.
+//! If the API server responds, but cannot serve snapshots or group snapshots, only the snapshotter
+//! is stuck. It passes the health check, because a restart would interrupt the other controllers.
+//! For snapshots, it releases its Lease, because another replica may reach another API server. For
+//! groups, it keeps the Lease, because each handover would interrupt the ordinary snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::Monitor;
-use kube::Resource;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::Controller;
 use crate::api::client::ApiServer;
-use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
+use crate::api::snapshot_types::CONTENTS_RESOURCE;
 use crate::api::watch::{WatchFailure, WatchFailureCause, WatchSession};
 use crate::runtime::metrics::ControllerMetrics;
 
@@ -30,6 +30,9 @@ pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// How long the restarted watches of a controller must run before the health check stops reporting
 /// that the controller cannot use the API server.
 const WATCHES_WORK_AFTER: Duration = Duration::from_secs(10);
+/// How long a snapshotter with a broken snapshot API still counts as stuck after it has released its
+/// Lease. By then, the next leader is stuck too or works, so the alert lasts while leaders change.
+const STUCK_AFTER_HANDOVER: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Records which controllers are stuck, which means unable to use the API server, and reports them
@@ -46,6 +49,8 @@ pub(crate) struct StuckDetector {
 struct StuckReason {
     message: String,
     fails_health_check: bool,
+    /// The time before which this reason can be replaced, but not removed.
+    kept_until: Option<Instant>,
 }
 
 impl StuckDetector {
@@ -64,6 +69,7 @@ impl StuckDetector {
             let reason = reason.map(|message| StuckReason {
                 message: message.to_owned(),
                 fails_health_check: true,
+                kept_until: None,
             });
             self.set_state(controller, reason);
         }
@@ -74,9 +80,22 @@ impl StuckDetector {
         self.reasons.lock().get(controller.name()).map(|reason| reason.message.clone())
     }
 
+    /// Records that a stuck controller releases its Lease. See [`STUCK_AFTER_HANDOVER`].
+    pub(crate) fn on_handover(&self, controller: Controller) {
+        if let Some(reason) = self.reasons.lock().get_mut(controller.name())
+            && !reason.fails_health_check
+        {
+            reason.kept_until = Some(Instant::now() + STUCK_AFTER_HANDOVER);
+        }
+    }
+
     fn set_state(&self, controller: Controller, reason: Option<StuckReason>) {
         let controller = controller.name();
         let mut reasons = self.reasons.lock();
+        let kept_until = reasons.get(controller).and_then(|old| old.kept_until);
+        if reason.is_none() && kept_until.is_some_and(|time| Instant::now() < time) {
+            return;
+        }
         self.metrics.set_stuck(controller, reason.is_some());
         match (reasons.remove(controller), &reason) {
             (None, Some(reason)) => {
@@ -118,12 +137,8 @@ impl StuckDetector {
                 let failure = failure?;
                 failure.is_blocking.then_some((resource, failure))
             });
-            let (snapshot_failures, mut other_failures): (Vec<_>, Vec<_>) =
-                blocking_failures.partition(is_broken_snapshot_api);
-            // The test of the connection may read the snapshot API too.
-            if !snapshot_failures.is_empty() {
-                other_failures.retain(|(resource, _)| *resource != WatchSession::CONNECTION);
-            }
+            let (snapshot_failures, other_failures): (Vec<_>, Vec<_>) = blocking_failures
+                .partition(|(_, failure)| failure.cause == WatchFailureCause::BrokenSnapshotApi);
             if let Some(reason) = lasting_failure(&other_failures) {
                 self.set_stuck_reason(controllers, Some(&reason));
                 is_stuck.notify_one();
@@ -132,8 +147,12 @@ impl StuckDetector {
                     if controller != Controller::Snapshotter || snapshot_failures.is_empty() {
                         self.set_state(controller, None);
                     } else if let Some(message) = lasting_failure(&snapshot_failures) {
-                        let reason = StuckReason { message, fails_health_check: false };
+                        let reason =
+                            StuckReason { message, fails_health_check: false, kept_until: None };
                         self.set_state(controller, Some(reason));
+                        if snapshot_failures.iter().any(needs_handover) {
+                            is_stuck.notify_one();
+                        }
                     }
                 }
             }
@@ -141,10 +160,9 @@ impl StuckDetector {
     }
 }
 
-/// Whether the watch of VolumeSnapshotContents fails for another reason than a missing permission.
-fn is_broken_snapshot_api((resource, failure): &(&str, WatchFailure)) -> bool {
-    *resource == SnapshotContent::plural(&SnapshotKind::Single)
-        && failure.cause != WatchFailureCause::Forbidden
+/// Whether a broken snapshot API is a reason to release the snapshotter's Lease.
+fn needs_handover((resource, failure): &(&str, WatchFailure)) -> bool {
+    *resource == CONTENTS_RESOURCE && failure.since.elapsed() >= STUCK_AFTER
 }
 
 /// Returns the resource and the error of the oldest failure, if it has lasted for [`STUCK_AFTER`].

@@ -36,7 +36,7 @@ use super::limited_body::{IdleTimeout, LimitedBody};
 use super::proxy::ApiServerProxy;
 use super::stream::{Stream, boxed};
 use super::{ApiServer, READ_TIMEOUT};
-use crate::api::missing_api::GroupResource;
+use crate::api::missing_api::{GroupResource, is_snapshot_api_path};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -96,8 +96,8 @@ struct ConnectionPools {
     http2: ConnectionPool,
     http1_created_at: Instant,
     /// The value that the reconnect counter of [`ApiServer`] had when the HTTP/1 connection pool
-    /// was created. If the counter has increased since, the pool has to be replaced.
-    http1_reconnect_count: u64,
+    /// was created. The pool has to be replaced if the counter has increased, or if this is `None`.
+    http1_reconnect_count: Option<u64>,
 }
 
 /// A guard that exists while a request waits for its response. If the request is cancelled after a
@@ -170,9 +170,19 @@ impl HttpTransport {
             self.server.has_responded.store(true, Ordering::Relaxed);
         } else if response.extensions().get::<GroupResource>().is_none() {
             // A missing API is no reason to reconnect. At a broken gateway, discovery fails next.
-            self.server.reconnect();
+            self.reconnect_after_error(&uri);
         }
         Ok(response)
+    }
+
+    /// Replaces the HTTP/1 connections of all clients after a server error. An error of a snapshot
+    /// API concerns only this client, because these APIs can fail on a healthy server.
+    fn reconnect_after_error(&self, uri: &Uri) {
+        if !is_snapshot_api_path(uri.path()) {
+            self.server.reconnect();
+        } else if let Some(pools) = &mut *self.pools.lock() {
+            pools.http1_reconnect_count = None;
+        }
     }
 
     /// Replaces an HTTP error response that is not a Status from the API server. For example, a
@@ -232,8 +242,8 @@ impl HttpTransport {
         if uses_http2 {
             return pools.http2.clone();
         }
-        let needs_reconnect =
-            pools.http1_reconnect_count != self.server.reconnect_count.load(Ordering::Relaxed);
+        let needs_reconnect = pools.http1_reconnect_count
+            != Some(self.server.reconnect_count.load(Ordering::Relaxed));
         if needs_reconnect && pools.http1_created_at.elapsed() > MIN_POOL_LIFETIME {
             let ConnectionPools { http1, http1_created_at, http1_reconnect_count, .. } =
                 new_pools();
@@ -312,7 +322,7 @@ impl ConnectionPools {
             http1,
             http2,
             http1_created_at: Instant::now(),
-            http1_reconnect_count: server.reconnect_count.load(Ordering::Relaxed),
+            http1_reconnect_count: Some(server.reconnect_count.load(Ordering::Relaxed)),
         }
     }
 }

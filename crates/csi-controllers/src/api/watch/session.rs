@@ -7,6 +7,10 @@
 //! load balancer routes to a healthy server. If the read shows that etcd was restored from a
 //! backup, all watches read their objects again.
 //!
+//! The snapshot APIs can fail on a healthy server, for example because of a conversion webhook. So
+//! the check reads snapshots only if their watch is the only one that works. If that watch is the
+//! only one that fails, the check reads the list of API groups instead.
+//!
 //! The read does not detect an API server that reaches etcd while its watch cache is stalled. In
 //! that case, only the next *resync*, in which a watch reads all its objects again, finds the
 //! missed changes.
@@ -26,10 +30,14 @@ use super::streamed_list::StreamedList;
 use crate::api::client::ApiServer;
 use crate::api::error::ReconcileError;
 use crate::api::objects::{Api, ApiObject};
-use crate::api::{objects, parse};
+use crate::api::snapshot_types::{CONTENTS_RESOURCE, GROUP_CONTENTS_RESOURCE};
+use crate::api::{missing_api, objects, parse};
 
 /// The timeout of the read request that tests the watches' connection to the API server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of connection tests after which a broken snapshot API is tried on a new connection,
+/// which may lead to another API server.
+const DISCOVERY_CHECKS_PER_CONNECTION: usize = 20;
 const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two resyncs of a watch is this value multiplied by the number of
 /// watched objects. A resync reads all objects again, so a watch reads on average at most 100
@@ -122,12 +130,13 @@ struct WatchHealthState {
     version: Option<u64>,
 }
 
-/// The resource that is read to test the watches' connection to the API server.
+/// What is read to test the watches' connection to the API server.
 #[derive(Clone)]
-struct CheckTarget {
-    path: String,
-    /// The latest resourceVersion that the watch of this resource has received.
-    watch_version: Option<u64>,
+enum CheckTarget {
+    /// A watched resource, with the latest resourceVersion that its watch has received.
+    Resource { path: String, watch_version: Option<u64> },
+    /// The list of API groups, in place of a broken snapshot API.
+    Discovery,
 }
 
 /// The reason why a watch does not work, and the time when the failure began.
@@ -142,15 +151,14 @@ pub(crate) struct WatchFailure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchFailureCause {
-    Forbidden,
     MissingApi,
+    /// A request for snapshots or group snapshots has got a server error or no response. The test
+    /// of the connection shows whether other requests fail too.
+    BrokenSnapshotApi,
     Other,
 }
 
 impl WatchSession {
-    /// The name under which the periodic test of the connection is monitored like a watch.
-    pub(crate) const CONNECTION: &str = "connection";
-
     pub(crate) fn new(
         server: Arc<ApiServer>,
         intervals: WatchIntervals,
@@ -211,9 +219,10 @@ impl WatchSession {
     /// The metric `csi_controller_watch_failing_seconds` shows failed tests with the label
     /// `resource="connection"`.
     pub(crate) async fn keep_checking_connection(&self) -> ! {
-        let connection_health = self.register_watch(Self::CONNECTION, true);
+        let connection_health = self.register_watch("connection", true);
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
         let mut check_number = 0;
+        let mut discovery_checks = 0;
         loop {
             // The delay is random, because all nodes lose their connections at the same time.
             sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
@@ -236,7 +245,17 @@ impl WatchSession {
             };
             let start = Instant::now();
             let client = self.0.connection.borrow().clone();
-            match self.check_connection(&client, &target.path, target.watch_version).await {
+            let result = match target {
+                CheckTarget::Resource { path, watch_version } => {
+                    discovery_checks = 0;
+                    self.check_connection(&client, &path, watch_version).await
+                }
+                CheckTarget::Discovery => {
+                    discovery_checks += 1;
+                    read_for_check(missing_api::check_discovery(&client)).await.map(drop)
+                }
+            };
+            match result {
                 Err(error @ ReconcileError::ApiServerUnavailable(_)) => {
                     if connection_health.record_failure(start, &error) {
                         tracing::warn!("the watches may be stale, reconnecting: {error}");
@@ -246,6 +265,10 @@ impl WatchSession {
                 // A rejected read says nothing about the connection, and the watch itself reports
                 // that error.
                 _ => connection_health.record_success(),
+            }
+            if discovery_checks == DISCOVERY_CHECKS_PER_CONNECTION {
+                discovery_checks = 0;
+                self.0.connection.send_replace(self.0.server.new_watch_client());
             }
         }
     }
@@ -325,15 +348,7 @@ impl WatchSession {
     ) -> Result<(), ReconcileError> {
         let query = ListParams::default().fields("metadata.name=csi-identity-check").limit(1);
         let read = objects::send_request(client, Request::new(path).list(&query));
-        let Ok(response) = timeout(CHECK_TIMEOUT, read).await else {
-            let message = format!("API server: no response to a read within {CHECK_TIMEOUT:?}");
-            return Err(ReconcileError::ApiServerUnavailable(message));
-        };
-        let text = match response {
-            // The server is overloaded, and new connections would only add to its load.
-            Err(kube::Error::Api(status)) if status.code == 429 => return Ok(()),
-            response => response?,
-        };
+        let Some(text) = read_for_check(read).await? else { return Ok(()) };
         let current = parse::parse_list_page::<IgnoredAny>(&text)?.metadata.resource_version;
         let current = current.and_then(|version| version.parse::<u64>().ok());
         if let Some(seen) = watch_version
@@ -346,27 +361,36 @@ impl WatchSession {
         Ok(())
     }
 
-    /// Selects the watched resource that is read for the next test of the API server connection, or
-    /// returns `None` if no test is needed. `check_number` counts the tests, so that the resources
-    /// take turns.
+    /// Selects what is read for the next test of the API server connection, or returns `None` if no
+    /// test is needed. `check_number` counts the tests, so that the resources take turns.
     fn select_check_target(&self, check_number: usize) -> Option<CheckTarget> {
         let mut working = Vec::new();
+        let mut working_snapshots = Vec::new();
         let mut failing = Vec::new();
-        for health in self.health_of_watches().iter().filter(|health| health.is_essential) {
+        let mut discovery = Vec::new();
+        for health in self.health_of_watches() {
+            if !health.is_essential || health.resource == GROUP_CONTENTS_RESOURCE {
+                continue;
+            }
             let state = health.state.lock();
-            let Some(path) = state.path.clone() else { continue };
-            let target = CheckTarget { path, watch_version: state.version };
+            let target = state.path.clone();
+            let target =
+                target.map(|path| CheckTarget::Resource { path, watch_version: state.version });
             match &state.failure {
-                None if state.is_http2 => working.push(target),
-                Some(failure) if failure.is_blocking => failing.push(target),
-                _ => {}
+                None if !state.is_http2 => {}
+                None if health.resource == CONTENTS_RESOURCE => working_snapshots.extend(target),
+                None => working.extend(target),
+                Some(WatchFailure { is_blocking: false, .. }) => {}
+                Some(WatchFailure { cause: WatchFailureCause::BrokenSnapshotApi, .. }) => {
+                    discovery.push(CheckTarget::Discovery);
+                }
+                Some(_) => failing.extend(target),
             }
         }
-        // Working resources are preferred, because one resource can fail on a healthy connection,
-        // for example because of a conversion webhook.
-        let targets = if working.is_empty() { failing } else { working };
-        let index = check_number.checked_rem(targets.len())?;
-        targets.get(index).cloned()
+        // Working resources are preferred, because one resource can fail on a healthy connection.
+        let choices = [working, working_snapshots, failing, discovery];
+        let targets = choices.iter().find(|targets| !targets.is_empty())?;
+        targets.get(check_number % targets.len()).cloned()
     }
 
     /// Moves all watches, and the requests of all other clients, to new connections.
@@ -389,9 +413,14 @@ impl WatchHealth {
     /// Records that a watch has been failing since `start`. Returns `true` if the error is new: the
     /// watch worked before, or its previous error had another text.
     pub(crate) fn record_failure(&self, start: Instant, error: &ReconcileError) -> bool {
-        // A missing API does not block the controller, because there are no objects to work on.
-        let is_blocking = self.is_essential && !matches!(error, ReconcileError::MissingApi(_));
-        self.set_failure(start, error, is_blocking)
+        let is_blocking = match error {
+            // A missing API does not block the controller, because there are no objects to work on.
+            ReconcileError::MissingApi(_) => false,
+            ReconcileError::ApiServerUnavailable(_) => true,
+            // Many Helm charts grant no permissions for groups.
+            _ => self.resource != GROUP_CONTENTS_RESOURCE,
+        };
+        self.set_failure(start, error, is_blocking && self.is_essential)
     }
 
     /// Records that a watch has been failing since `start`, but that its controller can still work.
@@ -417,9 +446,12 @@ impl WatchHealth {
         let old = state.failure.take();
         let is_new = old.as_ref().is_none_or(|old| old.message != message);
         let since = old.filter(|old| old.is_blocking == is_blocking).map_or(start, |old| old.since);
-        let cause = match error {
-            ReconcileError::Forbidden(_) => WatchFailureCause::Forbidden,
-            ReconcileError::MissingApi(_) => WatchFailureCause::MissingApi,
+        let cause = match (error, self.resource.as_str()) {
+            (ReconcileError::MissingApi(_), _) => WatchFailureCause::MissingApi,
+            (
+                ReconcileError::ApiServerUnavailable(_),
+                CONTENTS_RESOURCE | GROUP_CONTENTS_RESOURCE,
+            ) => WatchFailureCause::BrokenSnapshotApi,
             _ => WatchFailureCause::Other,
         };
         state.failure = Some(WatchFailure { since, message, is_blocking, cause });
@@ -456,5 +488,20 @@ impl WatchHealth {
 
     pub(super) fn set_version(&self, version: Option<&str>) {
         self.state.lock().version = version.and_then(|version| version.parse().ok());
+    }
+}
+
+/// Waits for the read that tests a connection. Returns `None` if the server is overloaded, because
+/// new connections would only add to its load.
+async fn read_for_check<T>(
+    read: impl Future<Output = kube::Result<T>>,
+) -> Result<Option<T>, ReconcileError> {
+    let Ok(response) = timeout(CHECK_TIMEOUT, read).await else {
+        let message = format!("API server: no response to a read within {CHECK_TIMEOUT:?}");
+        return Err(ReconcileError::ApiServerUnavailable(message));
+    };
+    match response {
+        Err(kube::Error::Api(status)) if status.code == 429 => Ok(None),
+        response => Ok(Some(response?)),
     }
 }
