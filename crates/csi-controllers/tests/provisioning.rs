@@ -1,16 +1,11 @@
 //! Tests how the provisioner creates and deletes local volumes, also after errors and restarts.
 
-use std::future::pending;
-
-use axum::Router;
-use axum::extract::Request;
 use axum::response::{Html, IntoResponse};
-use grpc_socket::{Channel, Endpoint, Listener};
 use http::StatusCode;
 use serde_json::json;
 use tonic::Status;
-use tower::ServiceExt;
 
+use crate::driver_proxy::DriverProxy;
 use crate::fake_api_server::InjectedFault;
 use crate::fake_driver::{DRIVER_NAME, TOPOLOGY_KEY};
 use crate::{TestCluster, eventually};
@@ -190,20 +185,11 @@ async fn deleting_a_pvc_after_create_volume_timed_out_leaks_no_volume() {
 #[tokio::test(start_paused = true)]
 async fn deleting_a_pvc_after_the_error_page_of_a_proxy_leaks_no_volume() {
     let mut cluster = TestCluster::start().await;
-    let channel = Channel::new(cluster.plugin_options.endpoint.clone(), &Default::default());
     let driver = cluster.driver.clone();
-    let proxy = Router::new().fallback(async move |request: Request| {
-        let is_creation = request.uri().path().ends_with("/CreateVolume");
-        let response = channel.oneshot(request.map(tonic::body::Body::new)).await.unwrap();
-        if is_creation && driver.call_count("CreateVolume") == 1 {
-            return (StatusCode::BAD_GATEWAY, Html("<html>Bad Gateway</html>")).into_response();
-        }
-        response.into_response()
+    DriverProxy::start(&mut cluster, move |method| {
+        (method == "CreateVolume" && driver.call_count(method) == 1)
+            .then(|| (StatusCode::BAD_GATEWAY, Html("<html>Bad Gateway</html>")).into_response())
     });
-    let endpoint = Endpoint::from_path(cluster.directory.path().join("proxy.sock")).unwrap();
-    let listener = Listener::bind(&endpoint, &Default::default()).unwrap();
-    tokio::spawn(grpc_socket::serve(listener, proxy.into(), Default::default(), pending()));
-    cluster.plugin_options.endpoint = endpoint;
 
     cluster.run_controllers();
     cluster.create_pvc("data", &[]);

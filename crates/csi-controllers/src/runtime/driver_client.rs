@@ -8,6 +8,8 @@
 //! with `--gate-on-readiness`, gated calls use only a connection over which Probe has returned
 //! ready, and never reconnect. However a restart is timed, they reach the old process or fail.
 
+mod sent_errors;
+
 use std::any::type_name;
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -39,7 +41,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::{Code, Request, Response, Status};
+use tower::util::MapResult;
 
+use self::sent_errors::{HttpResult, is_sent_error, mark_sent_error};
 use crate::Controller;
 use crate::api::error::ReconcileError;
 use crate::config::resolved::{DeploymentMode, ResolvedConfig};
@@ -57,6 +61,16 @@ pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Unavailable,
     Code::ResourceExhausted,
     Code::Aborted,
+];
+
+/// The methods after whose final error the controllers assume that the storage has not changed.
+const METHODS_WITH_FINAL_ERRORS: [&str; 6] = [
+    "CreateVolume",
+    "CreateSnapshot",
+    "CreateVolumeGroupSnapshot",
+    "ControllerPublishVolume",
+    "ControllerExpandVolume",
+    "ControllerModifyVolume",
 ];
 
 /// How long the client still waits for a response after the gRPC deadline of a driver call, so that
@@ -96,8 +110,12 @@ pub(crate) struct DriverClient {
 /// The device and inode numbers that identify a file.
 pub(crate) type FileId = (u64, u64);
 
-/// A gRPC channel that counts its calls in the metrics and sends a timeout with each call.
-type DriverChannel = InterceptedService<Counted<Channel>, TimeoutInterceptor>;
+/// A gRPC channel that counts its calls in the metrics, sends a timeout with each call, and marks
+/// the errors that the driver has sent.
+type DriverChannel = InterceptedService<
+    MapResult<Counted<Channel>, fn(HttpResult) -> HttpResult>,
+    TimeoutInterceptor,
+>;
 
 /// Adds the timeout to each call as the `grpc-timeout` header. Some drivers plan their work
 /// according to this header.
@@ -189,8 +207,9 @@ impl DriverClient {
         let ready_channel = if self.is_gated() { self.ready_channel.lock().clone() } else { None };
         // Without a ready connection, only work that began before the gate was turned on gets here.
         let channel = ready_channel.unwrap_or_else(|| self.channel());
+        let channel = self.metrics.count(channel).count_as_timeout_after(self.call_timeout);
         InterceptedService::new(
-            self.metrics.count(channel).count_as_timeout_after(self.call_timeout),
+            MapResult::new(channel, mark_sent_error as _),
             TimeoutInterceptor(self.call_timeout),
         )
     }
@@ -330,6 +349,14 @@ impl DriverClient {
                 if matches!(status.code(), Code::Unavailable | Code::Unknown) && !has_response =>
             {
                 return Err(record_unreachable_driver(status.message()));
+            }
+            // The driver may have carried out a call whose response is broken.
+            Ok(Ok(Err(status)))
+                if !is_sent_error(&status)
+                    && status.code() != Code::Cancelled
+                    && METHODS_WITH_FINAL_ERRORS.contains(&method) =>
+            {
+                (Code::Unavailable, format!("cannot read the response: {}", status.message()))
             }
             Ok(Ok(Err(status))) => (status.code(), status.message().to_owned()),
             Ok(Err(_panic)) => (Code::Unavailable, "the driver's error cannot be read".to_owned()),
