@@ -138,7 +138,7 @@ impl ControllerSupervisor {
             let is_provisioner = *controller == Controller::Provisioner;
             let has_orphans = is_provisioner && self.provisioner.has_orphaned_volumes();
             tokio::select! {
-                never = self.finish_orphaned_volumes(&driver), if has_orphans => never,
+                never = self.finish_orphaned_volumes(), if has_orphans => never,
                 () = candidate.acquire(&lease, |reason| stuck_detector.set_stuck_reason(controllers, reason)) => {}
                 () = driver_watch.wait_until_gone(&driver.name) => continue,
                 () = self.wait_for_stop() => return,
@@ -214,12 +214,19 @@ impl ControllerSupervisor {
     /// become the leader again.
     ///
     /// The new leader does not know about these volumes, so they would otherwise leak.
-    async fn finish_orphaned_volumes(&self, driver: &Arc<DriverInfo>) -> ! {
+    async fn finish_orphaned_volumes(&self) -> ! {
         tracing::info!("retrying the unfinished CreateVolume calls of deleted PVCs");
-        let mut watches = self.new_shared_watches(driver);
-        let context = self.new_context(Controller::Provisioner, driver, InFlightWork::default());
-        self.provisioner.finish_orphaned_volumes(&context, &mut watches);
-        watches.run().await
+        loop {
+            let driver = self.driver_watch.wait_for_matching_driver(|_| true).await;
+            let mut watches = self.new_shared_watches(&driver);
+            let context =
+                self.new_context(Controller::Provisioner, &driver, InFlightWork::default());
+            self.provisioner.finish_orphaned_volumes(&context, &mut watches);
+            tokio::select! {
+                never = watches.run() => never,
+                _ = self.driver_watch.wait_for_matching_driver(|new_driver| *new_driver != *driver) => {}
+            }
+        }
     }
 
     /// Runs the given controllers forever. Restarts them if the driver reports another name or

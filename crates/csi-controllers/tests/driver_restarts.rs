@@ -20,7 +20,7 @@ use crate::{TestCluster, eventually};
 
 /// Puts a relay between the controllers and the driver. Aborting the returned task looks like a
 /// crash of the driver.
-fn start_relay(cluster: &mut TestCluster) -> JoinHandle<()> {
+pub(crate) fn start_relay(cluster: &mut TestCluster) -> JoinHandle<()> {
     start_relay_with(cluster, |mut client, mut driver| async move {
         _ = copy_bidirectional(&mut client, &mut driver).await;
     })

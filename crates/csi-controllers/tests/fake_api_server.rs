@@ -839,6 +839,14 @@ async fn handle_request(
     let stored = path.name.and_then(|name| server.get(plural, name));
     let parse_body = || serde_json::from_slice::<Value>(&body).unwrap();
     let result = match (method.as_str(), stored) {
+        // Without the field selector, counting many events would take quadratic time.
+        ("GET", None)
+            if plural == "events"
+                && let Some(fields) = query.get("fieldSelector")
+                && let Some(name) = fields.strip_prefix("metadata.name=") =>
+        {
+            json!({"metadata": {}, "items": Vec::from_iter(server.get(plural, name))})
+        }
         ("GET", None) if path.name.is_none() => list_objects(&server, plural, &selector),
         ("GET", Some(object)) => object,
         ("POST", _) => match create_object(&server, &path, parse_body()) {

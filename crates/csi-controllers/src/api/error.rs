@@ -41,11 +41,15 @@ pub(crate) enum ReconcileError {
     /// retries after a backoff.
     #[error("{}", printable_line(.0))]
     Failed(String),
-    /// The driver has not declared a capability that the object needs. The controller asks the driver
-    /// again, because some drivers omit capabilities while their backend is down. If nothing has
-    /// changed, the controller reports the error, and retries after a backoff.
+    /// The driver has not declared a capability that the object needs. The work queue first waits
+    /// for a newer answer, because some drivers omit capabilities while their backend is down. If
+    /// nothing has changed, the controller reports the error, and retries after a backoff.
     #[error("{0}")]
     Unsupported(&'static str),
+    /// A step would be skipped for lack of this capability, but the driver's confirmation is overdue.
+    /// The controller reports the error, and retries after a backoff or the confirmation.
+    #[error("waiting for a ready driver to confirm that it does not have {0}")]
+    Unconfirmed(&'static str),
     /// The object cannot be reconciled because another object, such as its StorageClass, is missing
     /// or not ready. The controller reports the error, and retries after a backoff. The warning
     /// event includes the [`FailureCause`], which `csi-identity status` reads.

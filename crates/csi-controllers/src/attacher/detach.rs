@@ -18,6 +18,8 @@ use crate::api::object_id::ObjectId;
 use crate::api::well_known_names::NODE_ID_ANNOTATION;
 use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
+use crate::runtime::driver_watch::Evidence;
+use crate::runtime::queue::RetryState;
 use crate::volumes::{csi_conversion, secrets};
 
 /// The arguments of a ControllerUnpublishVolume call: the disk to detach, and the CSI node ID to
@@ -36,11 +38,16 @@ impl AttachmentReconciler {
     pub(super) async fn detach(
         &self,
         mut attachment: Box<VolumeAttachment>,
+        attempts: &mut RetryState,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
-        let ControllerContext { client, driver, .. } = &self.context;
+        let ControllerContext { client, driver, driver_watch, .. } = &self.context;
         if !driver.has_capability(PublishUnpublishVolume) {
             // Our finalizer shows that the driver once had this capability, and attached the disk.
-            self.context.check_for_new_capabilities().await?;
+            let capability = PublishUnpublishVolume.as_str_name();
+            attempts.require_evidence(&self.context, capability, Evidence::LastingAbsence)?;
+            driver_watch.check_ready()?;
+            let reason = format!("the driver no longer has {capability}");
+            self.report_skipped_detach(&attachment, None, &reason);
         } else if let Some(target) = self.detach_target(&attachment).await? {
             self.unpublish(&attachment, &target).await?;
         }

@@ -21,7 +21,6 @@ mod annotated_pvs;
 mod free_space;
 mod pvc_status;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -51,6 +50,7 @@ use crate::api::quantity::{bytes_to_quantity, quantity_to_bytes};
 use crate::api::well_known_names::RESIZER_ANNOTATION;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
+use crate::runtime::driver_watch::Evidence;
 use crate::runtime::managed_pvcs::{ManagedPvcs, pv_name};
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
@@ -66,7 +66,6 @@ pub(super) fn start(context: &ControllerContext, watches: &mut SharedWatches, st
         annotated_pvs: annotated_pvs.clone(),
         reservation_lock: PriorityMutex::default(),
         forbidden_warning: Once::new(),
-        has_seen_node_expansion: AtomicBool::new(false),
     };
     let queue = WorkQueue::start(context, watches, Arc::new(reconciler));
     let has_recovery = context.config.features.expansion_recovery;
@@ -89,7 +88,6 @@ struct ExpansionReconciler {
     reservation_lock: PriorityMutex<()>,
     /// Ensures that the warning about a missing RBAC permission to list pods is logged only once.
     forbidden_warning: Once,
-    has_seen_node_expansion: AtomicBool,
 }
 
 /// One expansion: a PVC, its PV, and the size that the volume has to reach.
@@ -180,7 +178,7 @@ impl ExpansionReconciler {
         let ControllerContext { driver_watch, config, .. } = &self.context;
         let ExpansionTarget { pvc, pv, size } = target;
         driver_watch.check_ready()?;
-        let has_node_expansion = self.has_node_expansion().await?;
+        let has_node_expansion = self.has_node_expansion(attempts)?;
         let _reservation_guard = self.reservation_lock.lock().await;
         // The check is cheap and ignores the backoff, so a waiting volume grows as soon as there is
         // enough free space.
@@ -206,21 +204,19 @@ impl ExpansionReconciler {
     }
 
     /// Returns whether the kubelet can expand the volumes of a driver without ControllerExpandVolume.
-    /// Fails with `Pending` if the driver has that call by now, because the PV would otherwise show
-    /// a size that the disk does not have.
-    async fn has_node_expansion(&self) -> Result<bool, ReconcileError> {
+    /// Fails until the driver has confirmed that it lacks that call, because the PV would otherwise
+    /// show a size that the disk does not have.
+    fn has_node_expansion(&self, attempts: &mut RetryState) -> Result<bool, ReconcileError> {
         let context = &self.context;
+        if context.driver_watch.node_expansion().is_none() {
+            attempts.require_evidence(context, "EXPAND_VOLUME", Evidence::NodeAnswer)?;
+        }
+        let node_expansion = context.driver_watch.node_expansion().unwrap_or(Ok(false));
         // Only the kubelet expands local volumes, so such a driver is asked only before a refusal.
-        let is_local = context.driver.local_node().is_some();
-        if is_local && free_space::has_node_expansion(context).await? {
-            return Ok(true);
+        if context.driver.local_node().is_none() || node_expansion != Ok(true) {
+            attempts.require_evidence(context, "EXPAND_VOLUME", Evidence::NewAnswer)?;
         }
-        context.check_for_new_capabilities().await?;
-        if !is_local && !self.has_seen_node_expansion.load(Ordering::Relaxed) {
-            let is_declared = free_space::has_node_expansion(context).await?;
-            self.has_seen_node_expansion.store(is_declared, Ordering::Relaxed);
-        }
-        Ok(self.has_seen_node_expansion.load(Ordering::Relaxed))
+        Ok(node_expansion?)
     }
 
     /// Calls ControllerExpandVolume, and records the result in the PV and the PVC.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use kube::Client;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
-use crate::api::error::ReconcileError;
 use crate::api::events::EventRecorder;
 use crate::config::resolved::ResolvedConfig;
 use crate::runtime::driver_client::DriverClient;
@@ -37,32 +36,6 @@ pub(crate) struct ControllerContext {
 /// for them before it stops. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct InFlightWork(Arc<RwLock<()>>);
-
-impl ControllerContext {
-    /// Asks the driver for its Controller capabilities, and fails with `Pending` if it has gained one.
-    /// The controllers then restart with the new capabilities.
-    ///
-    /// A lost capability is ignored, because a driver may omit it only while its backend is down.
-    pub(crate) async fn check_for_new_capabilities(&self) -> Result<(), ReconcileError> {
-        let capabilities = self.driver_client.controller_capabilities().await?;
-        let has_gained = capabilities.into_iter().any(|rpc| !self.driver.has_capability(rpc));
-        self.restart_if(has_gained)
-    }
-
-    /// Does the same as [`Self::check_for_new_capabilities`] for the GroupController service.
-    pub(crate) async fn check_for_new_group_snapshots(&self) -> Result<(), ReconcileError> {
-        let is_missing = self.config.manages_group_snapshots() && !self.driver.has_group_snapshots;
-        self.restart_if(is_missing && self.driver_client.supports_group_snapshots().await?)
-    }
-
-    fn restart_if(&self, has_new_capability: bool) -> Result<(), ReconcileError> {
-        if !has_new_capability {
-            return Ok(());
-        }
-        self.driver_watch.describe_again(&self.driver);
-        Err(ReconcileError::Pending("the driver has new capabilities"))
-    }
-}
 
 impl InFlightWork {
     /// Counts one reconcile attempt as running, until the returned guard is dropped. If a call of

@@ -19,8 +19,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csi_identity::NO_CAPACITY;
 use csi_identity::{Backoff, ControllerCapability, Counted, Metrics, Monitor, ProbeOutcome};
+use csi_identity::{NO_CAPACITY, NodeCapability};
 use csi_proto::csi::v1::controller_client::ControllerClient;
 use csi_proto::csi::v1::controller_service_capability::Type as ControllerType;
 use csi_proto::csi::v1::group_controller_client::GroupControllerClient;
@@ -31,7 +31,7 @@ use csi_proto::csi::v1::plugin_capability::service::Type as Service;
 use csi_proto::csi::v1::{
     ControllerGetCapabilitiesRequest, GetCapacityRequest, GetCapacityResponse,
     GetPluginCapabilitiesRequest, GetPluginInfoRequest, GroupControllerGetCapabilitiesRequest,
-    NodeGetInfoRequest, ProbeRequest, Topology,
+    NodeGetCapabilitiesRequest, NodeGetInfoRequest, ProbeRequest, Topology,
 };
 use futures_util::FutureExt;
 use grpc_socket::{Channel, ConnectError, ConnectOptions, Endpoint};
@@ -195,7 +195,7 @@ impl DriverClient {
         GroupControllerClient::new(self.intercepted_channel())
     }
 
-    pub(crate) fn node(&self) -> NodeClient<DriverChannel> {
+    fn node(&self) -> NodeClient<DriverChannel> {
         NodeClient::new(self.intercepted_channel())
     }
 
@@ -407,7 +407,7 @@ impl DriverClient {
     /// Without `--gate-on-readiness`, this function also calls Probe, and fails if the driver is
     /// not ready. With that flag, detaching must not wait for the driver's readiness, so
     /// [`Self::confirm_readiness`] calls Probe instead.
-    pub(crate) async fn describe_driver(
+    pub(super) async fn describe_driver(
         &self,
         config: &ResolvedConfig,
     ) -> Result<DriverInfo, ReconcileError> {
@@ -446,9 +446,17 @@ impl DriverClient {
         Ok(DriverInfo { name, scope, capabilities, has_group_snapshots, provisioner_identity })
     }
 
-    pub(super) async fn controller_capabilities(
-        &self,
-    ) -> Result<Vec<ControllerCapability>, ReconcileError> {
+    /// Calls NodeGetCapabilities, and returns whether the driver supports NodeExpandVolume.
+    pub(super) async fn has_node_expansion(&self) -> Result<bool, ReconcileError> {
+        use csi_proto::csi::v1::node_service_capability::Type;
+        let request = NodeGetCapabilitiesRequest {};
+        let response = self.call(self.node().node_get_capabilities(request)).await?;
+        let mut capabilities =
+            response.capabilities.iter().filter_map(|capability| capability.r#type);
+        Ok(capabilities.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume))
+    }
+
+    async fn controller_capabilities(&self) -> Result<Vec<ControllerCapability>, ReconcileError> {
         let request = ControllerGetCapabilitiesRequest {};
         let response = match self.call(self.controller().controller_get_capabilities(request)).await
         {
@@ -471,7 +479,7 @@ impl DriverClient {
     ///
     /// Like csi-snapshotter, this calls the GroupController service directly, because not every
     /// driver with that service declares it as a plugin capability.
-    pub(super) async fn supports_group_snapshots(&self) -> Result<bool, ReconcileError> {
+    async fn supports_group_snapshots(&self) -> Result<bool, ReconcileError> {
         use csi_proto::csi::v1::group_controller_service_capability::{Type, rpc};
         let request = GroupControllerGetCapabilitiesRequest {};
         let result =

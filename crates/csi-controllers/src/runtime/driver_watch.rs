@@ -4,8 +4,9 @@
 //!
 //! - **Absent**: the driver has not reported its name and capabilities, so controllers do not start
 //!   and Leases are not held. The task retries with a backoff until the driver is present.
-//! - **Present**: the driver's [`DriverInfo`] is published. When the connection is lost, when the
-//!   driver becomes ready again, or when it has a new capability, the task starts to reconnect.
+//! - **Present**: the driver's [`DriverInfo`] is published. The task asks [`questions`] for the
+//!   objects that miss a capability. When the connection is lost, or when the driver becomes ready
+//!   again, the task starts to reconnect.
 //! - **Reconnecting**: the task queries the driver again, and the old [`DriverInfo`] stays
 //!   published. If the driver does not respond within [`RESTART_GRACE_PERIOD`], it becomes absent.
 //!
@@ -24,15 +25,21 @@
 //! The controllers try to confirm the readiness only while the monitor reports a ready driver, so
 //! their calls end when the monitor notices a problem too. A confirmation signals a recovery.
 
+mod doubts;
+mod questions;
+
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use csi_identity::{Backoff, Monitor, ProbeOutcome, Readiness};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::doubts::Answers;
+pub(crate) use self::doubts::{Doubt, Evidence};
+use self::questions::Questions;
 use crate::api::error::ReconcileError;
 use crate::config::resolved::ResolvedConfig;
 use crate::runtime::driver_client::DriverClient;
@@ -70,8 +77,9 @@ pub(crate) struct DriverWatch {
     is_confirmed: watch::Receiver<bool>,
     /// The parts of the storage backend that the latest Probe has reported as broken.
     faults: watch::Receiver<Option<String>>,
-    /// Notified when a controller finds that the published capabilities are outdated.
-    is_outdated: Arc<Notify>,
+    questions: Arc<Questions>,
+    /// Signals each change of the answers in `questions`.
+    answers: watch::Receiver<Answers>,
 }
 
 impl DriverWatch {
@@ -88,6 +96,7 @@ impl DriverWatch {
         let (confirmation_sender, is_confirmed) = watch::channel(false);
         let gate_on_readiness = config.gate_on_readiness.subscribe();
         let readiness = monitor.readiness();
+        let questions = Arc::<Questions>::default();
         let driver_watch = Self {
             driver,
             recoveries,
@@ -96,7 +105,8 @@ impl DriverWatch {
             readiness,
             is_confirmed,
             faults: monitor.faults(),
-            is_outdated: Arc::default(),
+            answers: questions.answers.subscribe(),
+            questions,
         };
         let confirm_readiness = driver_watch.clone().keep_confirming_readiness(
             driver_client,
@@ -106,7 +116,7 @@ impl DriverWatch {
             recovery_sender.clone(),
         );
         let mut task_watch = driver_watch.clone();
-        let is_outdated = Arc::clone(&driver_watch.is_outdated);
+        let asker = driver_watch.clone();
         let track_driver = async move {
             // With `--gate-on-readiness`, no controller may start before the result of the first
             // Probe is known.
@@ -116,7 +126,9 @@ impl DriverWatch {
             }
             loop {
                 monitor.set_controllers_connected(false);
+                asker.questions.answers.send_modify(|answers| answers.node_expansion = None);
                 let mut description = pin!(describe_driver_with_retries(
+                    &asker,
                     driver_client,
                     config,
                     monitor,
@@ -134,14 +146,18 @@ impl DriverWatch {
                 };
                 monitor.set_controllers_connected(true);
                 recovery_sender.send_replace(());
-                driver_sender.send_replace(Some(Arc::new(driver)));
+                let driver = Arc::new(driver);
+                driver_sender.send_replace(Some(Arc::clone(&driver)));
                 tokio::select! {
+                    biased;
                     () = driver_client.wait_until_disconnected() => {
                         error_sender.send_replace(Some("the connection was lost".to_owned()));
                         sleep(RECONNECT_DELAY).await;
                     }
-                    () = task_watch.wait_until_ready_again(&recovery_sender) => {}
-                    () = is_outdated.notified() => {}
+                    () = task_watch.wait_until_ready_again(&recovery_sender) => {
+                        asker.questions.answers.send_modify(Answers::record_interruption);
+                    }
+                    never = asker.keep_asking(driver_client, config, driver, &driver_sender, &recovery_sender) => never,
                 }
             }
         };
@@ -174,12 +190,10 @@ impl DriverWatch {
         _ = driver.wait_for(|info| info.as_ref().is_none_or(|info| info.name != name)).await;
     }
 
-    /// Queries the driver again, unless it has changed since it was `known`. The controllers restart
-    /// if the result differs.
-    pub(super) fn describe_again(&self, known: &DriverInfo) {
-        if self.driver.borrow().as_deref() == Some(known) {
-            self.is_outdated.notify_waiters();
-        }
+    /// Returns whether the driver is present, and has not changed since it was `known`. Otherwise,
+    /// the controllers that have started with `known` must decide nothing.
+    pub(crate) fn is_present_as(&self, known: &DriverInfo) -> bool {
+        self.is_present() && self.driver.borrow().as_deref() == Some(known)
     }
 
     /// Waits until the driver is reachable again or ready again.
@@ -377,6 +391,7 @@ async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
 /// retries for a starting driver end after a minute. Otherwise they continue, as in the upstream
 /// sidecars.
 async fn describe_driver_with_retries(
+    driver_watch: &DriverWatch,
     driver_client: &DriverClient,
     config: &ResolvedConfig,
     monitor: &Monitor,
@@ -387,7 +402,7 @@ async fn describe_driver_with_retries(
     let started_at = Instant::now();
     error_sender.send_replace(Some(NO_RESPONSE_MESSAGE.to_owned()));
     loop {
-        let result = driver_client.describe_driver(config).await;
+        let result = driver_watch.ask_for_description(driver_client, config).await;
         let previous_error =
             error_sender.send_replace(result.as_ref().err().map(ReconcileError::to_string));
         let error = match result {

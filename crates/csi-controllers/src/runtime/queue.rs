@@ -177,12 +177,13 @@ impl WorkQueue {
     }
 
     /// Runs the work queue forever: whenever an object is due, a worker is free and the driver is
-    /// present, starts to reconcile that object.
+    /// present and unchanged, starts to reconcile that object.
     async fn run<W: Reconciler>(self, context: ControllerContext, reconciler: Arc<W>) -> ! {
         let context = Arc::new(context);
-        let ControllerContext { config, in_flight, .. } = &*context;
+        let ControllerContext { config, driver, in_flight, .. } = &*context;
         let worker_count = context.worker_count;
         let mut driver_watch = context.driver_watch.clone();
+        let mut answer_watch = context.driver_watch.clone();
         let backoff = BackoffRange {
             first: config.settings.retry_interval_start,
             longest: config.max_backoff,
@@ -197,7 +198,7 @@ impl WorkQueue {
         };
         loop {
             length_gauge.set(self.0.schedule.lock().len());
-            while running.len() < worker_count && driver_watch.is_present() {
+            while running.len() < worker_count && driver_watch.is_present_as(driver) {
                 let in_flight_guard = in_flight.enter().await;
                 let next = self
                     .0
@@ -219,14 +220,19 @@ impl WorkQueue {
                 }));
             }
             let next_due = self.0.schedule.lock().next_due(running_retries < max_retries);
-            let waits_for_next_due =
-                next_due.is_some() && running.len() < worker_count && driver_watch.is_present();
+            let waits_for_next_due = next_due.is_some()
+                && running.len() < worker_count
+                && driver_watch.is_present_as(driver);
             tokio::select! {
                 Some(was_retry) = running.join_next() => {
                     running_retries -= usize::from(was_retry.unwrap_or(false));
                 }
                 () = self.0.changed.notified() => {}
                 () = sleep_until(next_due.unwrap_or_else(Instant::now)), if waits_for_next_due => {}
+                () = answer_watch.wait_for_answer() => {
+                    let has_evidence = |retry_state: &mut RetryState| retry_state.end_wait_for_evidence(&context.driver_watch);
+                    self.0.schedule.lock().wake_if(has_evidence, Instant::now());
+                }
                 () = driver_watch.wait_for_recovery() => {
                     self.update_schedule(|schedule| schedule.end_all_backoffs(Instant::now()));
                 }
@@ -255,18 +261,8 @@ impl WorkQueue {
         )
         .catch_unwind()
         .await;
-        let mut result =
-            result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
-        if let Err(ReconcileError::Unsupported(_)) = result {
-            let ask_again = async {
-                context.check_for_new_capabilities().await?;
-                context.check_for_new_group_snapshots().await
-            };
-            // If the driver does not respond, its earlier response still holds.
-            if let Err(pending @ ReconcileError::Pending(_)) = Box::pin(ask_again).await {
-                result = Err(pending);
-            }
-        }
+        let result = result.unwrap_or_else(|_| Err("the controller panicked; see its log".into()));
+        let result = result.map_err(|error| retry_state.postpone_refusal(&context, error));
         let error = result.err().filter(|error| !matches!(error, ReconcileError::ObjectDeleted));
         tracked_object.end_attempt(error.as_ref());
         retry_state.tracked_object = Some(tracked_object);
@@ -293,6 +289,8 @@ impl WorkQueue {
                 tracing::debug!(controller, %object, "{error}");
             }
         }
+        // The answer may have arrived during this attempt.
+        retry_state.end_wait_for_evidence(&context.driver_watch);
         let needs_retry = error.is_some();
         self.0.schedule.lock().finish_attempt(
             &id,

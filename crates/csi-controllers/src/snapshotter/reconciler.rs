@@ -36,6 +36,7 @@ use crate::api::snapshot_types::{SnapshotContent, SnapshotKind};
 use crate::runtime::call_tracking::{set_call_copies_data, set_call_namespace};
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
+use crate::runtime::driver_watch::Evidence;
 use crate::runtime::queue::{Reconciler, RetryState};
 use crate::volumes::capacity_changes::CapacityChange;
 use crate::volumes::secrets;
@@ -77,7 +78,7 @@ impl Reconciler for SnapshotReconciler {
             SnapshotStep::Delete(handle) => {
                 attempts.begin_step("delete", uid)?;
                 if let Some(handle) = handle {
-                    self.delete_in_driver(content, handle).await?;
+                    self.delete_in_driver(content, handle, attempts).await?;
                 } else if content.is_group_member() {
                     self.report_kept_member(content);
                 }
@@ -102,7 +103,8 @@ impl Reconciler for SnapshotReconciler {
         let content_ref = id.object_reference::<SnapshotContent>(&self.kind());
         self.context.events.emit_warning(content_ref, reason, error);
         let driver_watch = &self.context.driver_watch;
-        let is_paused = error.grpc_code().is_none() && driver_watch.check_ready().is_err();
+        let is_paused = matches!(error, ReconcileError::Unconfirmed(_))
+            || (error.grpc_code().is_none() && driver_watch.check_ready().is_err());
         if matches!(step, "create" | "check")
             && !is_paused
             && !driver_watch.is_caused_by_restart(error)
@@ -192,6 +194,10 @@ impl SnapshotReconciler {
             (Some(response), _) => response,
             (None, SnapshotOrigin::New(volumes)) => self.create_or_poll(content, volumes).await?,
             (None, SnapshotOrigin::Existing(handle)) => {
+                // A new member of a group exists, and its group shows whether it is ready.
+                if !content.is_created_with_group() {
+                    self.confirm_skipped_lookup(attempts)?;
+                }
                 self.check_existing(content, handle).await?
             }
         };
@@ -321,11 +327,13 @@ impl SnapshotReconciler {
         &self,
         content: &SnapshotContent,
         handle: SnapshotHandle<'_>,
+        attempts: &mut RetryState,
     ) -> Result<(), ReconcileError> {
         self.check_driver()?;
         // An import with this annotation can be ready and still lack the label of a member,
         // so the driver has to say whether the snapshot belongs to a group.
         if content.annotations().contains_key(GROUP_MEMBER_ANNOTATION) {
+            self.confirm_skipped_lookup(attempts)?;
             let response = match self.find_existing(content, handle.clone()).await {
                 // Some drivers return this code instead of an empty list.
                 Err(ReconcileError::Driver(Code::NotFound, _)) => None,
@@ -387,6 +395,17 @@ impl SnapshotReconciler {
             }
             _ => driver_watch.check_ready(),
         }
+    }
+
+    /// Fails while it is not confirmed that the driver lacks ListSnapshots, without which
+    /// [`Self::find_existing`] takes each snapshot for an existing and ready one.
+    fn confirm_skipped_lookup(&self, attempts: &mut RetryState) -> Result<(), ReconcileError> {
+        self.check_driver()?;
+        let capability = ControllerCapability::ListSnapshots;
+        if self.kind() != SnapshotKind::Single || self.context.driver.has_capability(capability) {
+            return Ok(());
+        }
+        attempts.require_evidence(&self.context, capability.as_str_name(), Evidence::NewAnswer)
     }
 
     /// Reads the parameters of the VolumeSnapshotClass or VolumeGroupSnapshotClass that `content`

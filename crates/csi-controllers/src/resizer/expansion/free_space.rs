@@ -1,8 +1,6 @@
 //! Checks whether a volume has space to grow, for drivers that leave the expansion to the kubelet.
 
-use csi_identity::{ControllerCapability, NodeCapability};
-use csi_proto::csi::v1::NodeGetCapabilitiesRequest;
-use csi_proto::csi::v1::node_service_capability::Type;
+use csi_identity::ControllerCapability;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -74,17 +72,6 @@ async fn free_bytes_of_class(
         .get_class_capacity(&class.unwrap_or_default(), driver.local_topology())
         .await?;
     Ok(capacity.no_capacity_reason.is_none().then(|| capacity.max_volume_size()))
-}
-
-/// Calls NodeGetCapabilities, and returns whether the driver supports NodeExpandVolume.
-pub(super) async fn has_node_expansion(
-    context: &ControllerContext,
-) -> Result<bool, ReconcileError> {
-    let driver_client = &context.driver_client;
-    let request = NodeGetCapabilitiesRequest {};
-    let response = driver_client.call(driver_client.node().node_get_capabilities(request)).await?;
-    let mut capabilities = response.capabilities.iter().filter_map(|capability| capability.r#type);
-    Ok(capabilities.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume))
 }
 
 /// Returns the number of bytes by which the kubelet still has to expand a volume whose PV already

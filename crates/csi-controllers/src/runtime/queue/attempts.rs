@@ -6,6 +6,9 @@
 //!
 //! Ordinary failures double the backoff and are reported each time. Conflicts and outages of the
 //! API server are transient: they are retried at a fixed interval, and reported only if they last.
+//!
+//! An object that misses a capability waits for the driver's answer, without a worker. The answer
+//! ends that wait.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -16,6 +19,8 @@ use tonic::Code;
 
 use crate::api::error::ReconcileError;
 use crate::runtime::call_tracking::TrackedObject;
+use crate::runtime::context::ControllerContext;
+use crate::runtime::driver_watch::{Doubt, DriverWatch, Evidence};
 
 const RETRY_DELAY_WITHOUT_API_SERVER: Duration = Duration::from_secs(2);
 /// The delay before a retry after a write conflict (HTTP 409). The delay is not zero, because the
@@ -68,6 +73,11 @@ pub(crate) struct RetryState {
     /// storage backend. Dropping the handle forgets the failed calls, so this field keeps the
     /// handle between two attempts to reconcile the object.
     pub(super) tracked_object: Option<Arc<TrackedObject>>,
+    /// The object's doubt about a missing capability. It outlives the operations, so that the driver
+    /// is asked periodically until the object leaves the queue.
+    doubt: Option<Doubt>,
+    /// Whether the next attempt is due as soon as `doubt` is settled.
+    awaits_evidence: bool,
 }
 
 impl Default for RetryState {
@@ -84,6 +94,8 @@ impl Default for RetryState {
             last_error_hash: None,
             driver_error: None,
             tracked_object: None,
+            doubt: None,
+            awaits_evidence: false,
         }
     }
 }
@@ -102,7 +114,7 @@ impl RetryState {
     ) -> Result<(), ReconcileError> {
         let input = hash(input);
         if (self.step, self.input) != (step, input) {
-            *self = Self { step, input, ..Self::default() };
+            *self = Self { step, input, doubt: self.doubt.take(), ..Self::default() };
         }
         if Instant::now() < self.next_attempt_at {
             return Err(ReconcileError::NotDue);
@@ -140,6 +152,51 @@ impl RetryState {
         }
     }
 
+    /// Succeeds once there is `evidence` that the driver still lacks `capability`. If the driver has
+    /// gained the capability, the controllers restart instead.
+    ///
+    /// Until then, fails with `NotDue`, and the next attempt begins as soon as the evidence is there.
+    /// Fails with `Unconfirmed` if the evidence is overdue.
+    pub(crate) fn require_evidence(
+        &mut self,
+        context: &ControllerContext,
+        capability: &'static str,
+        evidence: Evidence,
+    ) -> Result<(), ReconcileError> {
+        let ControllerContext { driver, driver_watch, .. } = context;
+        // The latest answer may be the one that has the capability.
+        if !driver_watch.is_present_as(driver) {
+            return Err(ReconcileError::Pending("the driver has changed"));
+        }
+        self.doubt.take_if(|doubt| doubt.evidence != evidence);
+        let doubt = self.doubt.get_or_insert_with(|| driver_watch.new_doubt(evidence));
+        if driver_watch.is_settled(doubt) {
+            self.end_wait_for_evidence(driver_watch);
+            return Ok(());
+        }
+        driver_watch.request_answer();
+        self.awaits_evidence = true;
+        match doubt.overdue_at().saturating_duration_since(Instant::now()) {
+            Duration::ZERO => Err(ReconcileError::Unconfirmed(capability)),
+            remaining => Err(self.requeue_after(remaining)),
+        }
+    }
+
+    /// Replaces the error `Unsupported` with a wait, until a new answer of the driver has confirmed
+    /// it. Returns any other error unchanged.
+    pub(crate) fn postpone_refusal(
+        &mut self,
+        context: &ControllerContext,
+        error: ReconcileError,
+    ) -> ReconcileError {
+        let ReconcileError::Unsupported(reason) = error else { return error };
+        match self.require_evidence(context, reason, Evidence::NewAnswer) {
+            // If the driver does not respond, its earlier response still holds.
+            Ok(()) | Err(ReconcileError::Unconfirmed(_)) => error,
+            Err(wait) => wait,
+        }
+    }
+
     /// Schedules the next attempt to reconcile the object after `delay`, without counting a
     /// failure. Returns the error `NotDue`, which the caller returns to end the current attempt.
     pub(crate) fn requeue_after(&mut self, delay: Duration) -> ReconcileError {
@@ -174,6 +231,20 @@ impl RetryState {
 
     pub(super) fn next_attempt_at(&self) -> Instant {
         self.next_attempt_at
+    }
+
+    /// Makes the next attempt due if the object waits for evidence that is now there. Returns whether
+    /// that is the case.
+    pub(super) fn end_wait_for_evidence(&mut self, driver_watch: &DriverWatch) -> bool {
+        let has_ended = self.awaits_evidence
+            && self.doubt.as_ref().is_some_and(|doubt| driver_watch.is_settled(doubt));
+        if has_ended {
+            self.awaits_evidence = false;
+            self.next_attempt_at = Instant::now();
+            // The next driver process is asked anew, which is not overdue then.
+            self.doubt.take_if(|doubt| doubt.evidence == Evidence::NodeAnswer);
+        }
+        has_ended
     }
 
     /// Lets an object that is in its backoff after a failure be retried immediately. The failure
@@ -216,6 +287,7 @@ impl RetryState {
             | ReconcileError::DriverUnreachable(_)
             | ReconcileError::CallNotSent
             | ReconcileError::Unsupported(_)
+            | ReconcileError::Unconfirmed(_)
             | ReconcileError::Failed(_) => self.increase_backoff(error, backoff),
         }
     }

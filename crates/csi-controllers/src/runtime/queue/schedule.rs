@@ -147,6 +147,20 @@ impl QueueSchedule {
         self.ids().iter().for_each(|id| self.wake(id, now));
     }
 
+    /// Makes each waiting object due now for whose retry state `should_wake` returns true.
+    pub(super) fn wake_if(&mut self, should_wake: impl Fn(&mut RetryState) -> bool, now: Instant) {
+        let mut woken = Vec::new();
+        for (id, entry) in &mut self.entries {
+            if let QueueEntryState::Waiting { retry_state: Some(retry_state), .. } =
+                &mut entry.state
+                && should_wake(retry_state)
+            {
+                woken.push(Arc::clone(id));
+            }
+        }
+        woken.iter().for_each(|id| self.wake(id, now));
+    }
+
     /// Queues an object to be reconciled now, and resets its backoff.
     pub(super) fn end_backoff(&mut self, id: ObjectId, now: Instant) {
         self.add(id.clone(), now);
