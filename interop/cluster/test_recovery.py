@@ -357,6 +357,61 @@ def test_a_copy_by_rsync_moves_only_when_its_last_pass_is_complete():
     check("data", tuesday)
 
 
+def test_no_volume_moves_to_a_copy_that_was_cut_off_between_two_images():
+    add_pools()
+    join()
+    disk = Disk("real").mount(SECOND.name, "fast")
+    wait_for_room("fast", SECOND.name)
+    names = ["data", "logs"]
+    for name in names:
+        create(name, SECOND.name, "fast")
+    create("bystander", SECOND.name)
+    wait_on(SECOND.name, *names, "bystander")
+    written = {name: write(name) for name in [*names, "bystander"]}
+    kubectl("scale statefulset data logs --replicas=0")
+    until("the volumes are unstaged", lambda: list_images(SECOND.name).count(" yes ") == 1)
+    disk.shell(f"umount --lazy {disk.dir}")
+    restart_driver(SECOND.name)
+    until("the disk is free", lambda: not shell(f"losetup --associated {disk.image}"))
+
+    before = [volume_of(name) for name in names]
+    last = max(volume["metadata"]["name"] for volume in before)
+    copy, source, at = Disk("copy"), WORK / "source", WORK / "copy"
+    move = f"move-volumes --from {SECOND.name} --yes"
+    confirm = f"exec -n kube-system {driver_pod(THIRD.name)} -- csi-driver-loop confirm-disk fast --yes"
+    mount_source = f"mount --mkdir -o loop,ro {disk.image} {source}"
+
+    def expect_refusal(*texts):
+        output = run(move, code=1)
+        assert all(text in output for text in texts)
+        assert [volume_of(name) for name in names] == before and len(missing_disks(SECOND.name)) == 1
+        return output
+
+    # The first pass is cut off as soon as the first image has both its files.
+    mounts = f"{mount_source}; mount --mkdir -o loop {copy.image} {at}; trap 'umount --lazy {source} {at}' EXIT"
+    cut_off = f"until ls {at}/volumes/*.json; do sleep 0.1; done 2>/dev/null; kill $!; wait $! || true"
+    disk.shell(f"{mounts}; rsync -a --bwlimit=2000 {source}/ {at}/ & {cut_off}")
+    until("both disks are free", lambda: not shell(f"losetup -j {copy.image}; losetup -j {disk.image}"))
+    copy.mount(THIRD.name, "fast")
+    wait_for_room("fast", THIRD.name)
+    expect_refusal(f"pool fast of {THIRD.name} lacks the image {last}", "forget-disk")
+
+    # The second pass lacks only its last file, and overwrites the generation that the new node has written.
+    copy.shell(f"{mount_source}; rsync -a --exclude={last}.json {source}/ {copy.dir}/")
+    assert "no node has" not in expect_refusal(f"pool fast of {THIRD.name}", "is stale", "confirm-disk fast")
+    kubectl(confirm)
+    expect_refusal(f"lacks a readable {last}.json")
+
+    copy.shell(f"rsync -a {source}/ {copy.dir}/; umount {source}")
+    kubectl(confirm)
+    run(move)
+    assert not missing_disks(SECOND.name)
+    kubectl("scale statefulset data logs --replicas=1")
+    wait_on(THIRD.name, *names)
+    for name, checksum in written.items():
+        check(name, checksum)
+
+
 def test_a_lost_disk_takes_only_its_own_volumes():
     add_pools()
     dying = Disk("dying").mount(NODE, "fast")

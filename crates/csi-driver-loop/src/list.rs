@@ -3,7 +3,7 @@
 //!
 //! The recovery commands parse the JSON output, so its fields must not change.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -135,6 +135,8 @@ struct Listing {
     absent_images: Vec<AbsentImage>,
     /// The names of the pools that could not be read, and that may have more images than listed.
     unreadable_pools: Vec<String>,
+    /// The state and its reason for each pool that the driver would not use, as `stale: ...`.
+    pool_faults: BTreeMap<String, String>,
 }
 
 /// The result of reading the directory of one pool for the command `csi-driver-loop list`.
@@ -146,6 +148,8 @@ enum PoolContents {
     /// The pool cannot be read, or the driver would not use it because its disk is missing or is an
     /// outdated copy.
     Refused {
+        /// The pool's state, or `None` if the pool could not be read.
+        state: Option<PoolState>,
         reason: String,
         /// Whether the unusable pool may have images that the output does not show. This is true if
         /// the pool's directory has images or cannot be read, or if `/etc/fstab` lists an unmounted
@@ -232,6 +236,7 @@ impl Listing {
                     PoolContents::read(&host, observed, dir, &node)
                 })
                 .unwrap_or_else(|error| PoolContents::Refused {
+                    state: None,
                     reason: error.message().into(),
                     may_have_images: true,
                 });
@@ -251,7 +256,11 @@ impl Listing {
                         listing.problems.push(format!("pool {}: {reason}", pool.name));
                     }
                 }
-                PoolContents::Refused { reason, may_have_images } => {
+                PoolContents::Refused { state, reason, may_have_images } => {
+                    let mut labels = PoolState::METRIC_LABELS.iter();
+                    if let Some((_, label)) = labels.find(|(known, _)| Some(*known) == state) {
+                        listing.pool_faults.insert(pool.name.clone(), format!("{label}: {reason}"));
+                    }
                     listing.problems.push(format!("pool {}: {reason}", pool.name));
                     if may_have_images {
                         listing.unreadable_pools.push(pool.name.clone());
@@ -349,7 +358,7 @@ impl PoolContents {
             let awaits_unknown_disk =
                 state == PoolState::Missing && observed.disks_recorded_for_dir().next().is_none();
             let may_have_images = awaits_unknown_disk || !observed.has_no_images();
-            return Ok(Self::Refused { reason, may_have_images });
+            return Ok(Self::Refused { state: Some(state), reason, may_have_images });
         }
         let Some(dir) = dir else {
             let reason = format!("{} does not exist", observed.pool.dir.display());

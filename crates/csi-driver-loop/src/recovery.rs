@@ -82,8 +82,8 @@ pub(crate) enum RecoveryCommand {
     /// ConfigMap in the driver's namespace holds the PV. If the old node still runs, it stops waiting
     /// for the disk.
     ///
-    /// The command skips an image that exists in two places, or is older than the old node's record.
-    /// If a PV's PVC was deleted, the new PV gets the reclaim policy Retain.
+    /// The command skips an image that exists in two places, and a copied pool in which an image is
+    /// missing, or has another size or time. A PV whose PVC was deleted gets the policy Retain.
     #[command(after_help = AFTER_HELP)]
     MoveVolumes {
         /// Move the volumes that were on this node

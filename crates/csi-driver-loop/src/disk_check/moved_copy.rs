@@ -42,17 +42,16 @@ impl AbsentImage {
     ) -> Option<String> {
         if let (Some(expected), Some(found)) = (&self.generation, generation)
             && expected.disk == found.disk
+            && found.number < expected.number
         {
-            if found.number < expected.number {
-                return Some(format!(
-                    "is an old copy: expected generation {}, got {}",
-                    expected.number, found.number
-                ));
-            }
-            // The disk itself is current even if it was unplugged while a pod used the image.
-            if found.file.is_same(expected.file) {
-                return None;
-            }
+            return Some(format!(
+                "is an old copy: expected generation {}, got {}",
+                expected.number, found.number
+            ));
+        }
+        // The disk itself is current even if it was unplugged while a pod used the image.
+        if self.is_own_disk(generation) {
+            return None;
         }
         let reason = match self.state {
             ImageState::Incomplete => return None,
@@ -61,5 +60,12 @@ impl AbsentImage {
             _ => "is a copy of an image that was last seen in use",
         };
         Some(format!("{reason}, so it may be outdated or incomplete"))
+    }
+
+    /// Returns whether the disk that has arrived with `generation` is this image's disk itself, and
+    /// not a file-by-file copy.
+    pub(crate) fn is_own_disk(&self, generation: Option<&MovedGeneration>) -> bool {
+        let (Some(expected), Some(found)) = (&self.generation, generation) else { return false };
+        expected.disk == found.disk && found.file.is_same(expected.file)
     }
 }

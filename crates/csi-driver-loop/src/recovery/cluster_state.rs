@@ -63,6 +63,9 @@ pub(super) struct Listing {
     /// The recorded images that the node lacks, or `None` if its driver is too old to list them.
     pub(super) absent_images: Option<Vec<AbsentImage>>,
     pub(super) unreadable_pools: Vec<String>,
+    /// The state and its reason for each pool that the driver would not use, as `stale: ...`.
+    #[serde(default)]
+    pub(super) pool_faults: BTreeMap<String, String>,
 }
 
 /// One volume or snapshot in the output of `csi-driver-loop list -o json`.
@@ -243,6 +246,20 @@ impl ClusterState {
              node shows the reason; if a disk is dead, remove it from /etc/fstab and unmount it first"
         );
         Ok(())
+    }
+
+    /// Returns a description of each pool that may have images, but has not listed them.
+    pub(super) fn describe_unreadable_pools(&self) -> Vec<String> {
+        let mut descriptions = Vec::new();
+        for NodeDriver { pod, listing } in &self.drivers {
+            for pool in &listing.unreadable_pools {
+                let unknown = "unreadable; `csi-driver-loop list` shows the reason";
+                let fault = listing.pool_faults.get(pool).map_or(unknown, String::as_str);
+                let location = format!("pool {pool} of {} (pod {})", pod.node, pod.name);
+                descriptions.push(format!("{location}, which is {fault}"));
+            }
+        }
+        descriptions
     }
 
     /// Returns the `nodeAffinity` of a PV whose image is on the given node.

@@ -43,16 +43,19 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
         .of_this_driver(ObjectKind::Pv)
         .chain(&deleted_pvs)
         .chain(cluster.of_this_driver(ObjectKind::SnapshotContent));
+    let objects = Vec::from_iter(objects.filter(|object| object.node() == from));
     let old_driver = cluster.driver_on(from);
-    let refusals = old_driver.map(|old_driver| Refusals::find(cluster, old_driver, &images));
-    let refusals = refusals.unwrap_or_default();
+    let refusals = Refusals::find(cluster, old_driver, &objects, &images);
+    let unreadable_pools = cluster.describe_unreadable_pools().join("; or in ");
     let mut is_old_disk_needed = false;
-    for object in objects.filter(|object| object.node() == from) {
+    for object in objects {
         let subject = cluster.bound_object(object).unwrap_or(object).key();
         let is_deleted = deleted_pvs.contains(object);
         let Some(copies) = images.get(&*object.image_name()) else {
             let text = format!("no node has the image of {subject}");
-            if is_deleted {
+            if !unreadable_pools.is_empty() {
+                plan.skip(subject, format!("its image may be in {unreadable_pools}"));
+            } else if is_deleted {
                 let advice =
                     format!("if it is lost, delete the ConfigMap with the label {MOVE_LABEL}");
                 plan.skip(object.key(), format!("its move was interrupted, and {text}; {advice}"));
@@ -415,8 +418,32 @@ mod tests {
     const NEWER_IMAGE: StateEdit = |cluster| copy(cluster).modified = Some(101);
     const IN_USE: StateEdit = |cluster| original(cluster).state = ImageState::Attached;
 
-    /// Returns the plan for a moved disk about which both nodes agree, after `edits`.
+    const NODE_DELETED: StateEdit = |cluster| cluster.remove_node("node-1");
+    const SECOND_COPY: StateEdit =
+        |cluster| _ = cluster.add_image("node-2/fast-1/pvc-2", "default/logs");
+    const SECOND_COPY_WITHOUT_JSON: StateEdit =
+        |cluster| cluster.add_image("node-2/pvc-2", "").damaged = true;
+    const SECOND_VOLUME: StateEdit = |cluster| {
+        cluster.add_bound_pvc("node-1/fast-1/pvc-2", "logs");
+        cluster.edit(ObjectKind::Pv, "pvc-2")["metadata"]["annotations"] = json!({"note": "b"});
+        record_image(cluster, "node-1/fast-1/pvc-2");
+    };
+
+    /// Adds an image to the record that node-1 has of its missing disk.
+    fn record_image(cluster: &mut ClusterState, id: &str) {
+        let name = id.rsplit('/').next().unwrap().into();
+        let image = AbsentImage { name, ..original(cluster).clone() };
+        let listing = &mut cluster.drivers[0].listing;
+        listing.absent_images.as_mut().unwrap().push(image);
+        listing.missing_disks[0].images.as_mut().unwrap().push(id.into());
+    }
+
     fn plan_after(edits: &[StateEdit]) -> Vec<String> {
+        plan_lines(plan_from_node_1(&cluster_after(edits)))
+    }
+
+    /// Returns a cluster with a moved disk about which both nodes agree, after `edits`.
+    fn cluster_after(edits: &[StateEdit]) -> ClusterState {
         let mut cluster = cluster_with_moved_disk();
         let file = FileIdentity { time: Some(1), inode: 12 };
         let generation = Some(MovedGeneration { disk: "fast-1".into(), number: 7, file });
@@ -431,7 +458,7 @@ mod tests {
         for edit in edits {
             edit(&mut cluster);
         }
-        plan_lines(plan_from_node_1(&cluster))
+        cluster
     }
 
     #[test]
@@ -483,8 +510,7 @@ mod tests {
         for (index, edits) in cases.into_iter().enumerate() {
             assert_eq!(plan_after(edits), [MOVE_LINE, FORGET_LINE], "case {index}");
         }
-        let deleted_node: StateEdit = |cluster| cluster.remove_node("node-1");
-        assert_eq!(plan_after(&[FILE_COPY, OLDER_GENERATION, deleted_node]), [MOVE_LINE]);
+        assert_eq!(plan_after(&[FILE_COPY, OLDER_GENERATION, NODE_DELETED]), [MOVE_LINE]);
     }
 
     #[test]
@@ -496,6 +522,116 @@ mod tests {
         assert_eq!(lines[0], "nothing to change");
         let expected = "skip PVC default/logs: pool default of node-2 has a doubtful copy of pvc-1";
         assert!(lines[2].starts_with(expected), "{lines:?}");
+    }
+
+    #[test]
+    fn no_volume_moves_to_a_copy_that_lacks_an_image_or_its_json_file() {
+        let snapshot: StateEdit = |cluster| {
+            cluster.add_snapshot("node-1/fast-1/snapshot-1", "monday");
+            record_image(cluster, "node-1/fast-1/snapshot-1");
+        };
+        let disk_has_stayed: StateEdit = |cluster| original(cluster).missing_disk = None;
+        let forget = "`csi-driver-loop forget-disk fast-1` in the pod loop-node-1";
+        let cases: [(&[StateEdit], &str, &str); 7] = [
+            (&[FILE_COPY, SECOND_VOLUME], "pvc-2", forget),
+            (&[NO_GENERATION, SECOND_VOLUME], "pvc-2", forget),
+            (&[FILE_COPY, snapshot], "snapshot-1", forget),
+            (&[FILE_COPY, disk_has_stayed, SECOND_VOLUME], "pvc-2", "confirm-disk fast`"),
+            (&[SECOND_VOLUME, NODE_DELETED], "pvc-2", "delete-lost-volumes --node node-1`"),
+            (&[FILE_COPY, SECOND_VOLUME, SECOND_COPY_WITHOUT_JSON], "pvc-2.json", "repair"),
+            (&[SECOND_VOLUME, SECOND_COPY_WITHOUT_JSON, NODE_DELETED], "pvc-2.json", "repair"),
+        ];
+        for (edits, missing, way_on) in cases {
+            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
+            assert!(plan.changes.is_empty(), "{plan}");
+            let refusal = &plan.skipped[0];
+            assert!(
+                refusal.starts_with("PVC default/data: pool default of node-2 lacks"),
+                "{plan}"
+            );
+            assert!(refusal.contains(missing) && refusal.contains(way_on), "{plan}");
+        }
+    }
+
+    #[test]
+    fn a_volume_moves_if_no_image_is_missing_from_a_copy_of_its_own_disk() {
+        let other_pool: StateEdit = |cluster| {
+            cluster.add_bound_pvc("node-1/pvc-3", "cache");
+            cluster.add_image("node-1/pvc-3", "default/cache");
+        };
+        let other_missing_disk: StateEdit = |cluster| {
+            cluster.add_bound_pvc("node-1/slow-1/pvc-3", "cache");
+            cluster.add_missing_disk("node-1", "slow-1", Some(&["node-1/slow-1/pvc-3"]));
+            let mut image = AbsentImage { name: "pvc-3".into(), ..original(cluster).clone() };
+            image.missing_disk = Some("slow-1".into());
+            image.generation = None;
+            cluster.drivers[0].listing.absent_images.as_mut().unwrap().push(image);
+        };
+        let disk_forgotten: StateEdit = |cluster| {
+            cluster.drivers[0].listing.absent_images = Some(Vec::new());
+            cluster.drivers[0].listing.missing_disks.clear();
+        };
+        let moved_and_deleted: StateEdit = |cluster| record_image(cluster, "node-1/fast-1/pvc-2");
+        let unfinished_snapshot: StateEdit = |cluster| {
+            cluster.add_snapshot("node-1/fast-1/snapshot-1", "monday");
+            let content = cluster.edit(ObjectKind::SnapshotContent, "snapcontent-1");
+            content["status"] = json!({});
+            content["spec"]["source"]["volumeHandle"] = "node-1/fast-1/pvc-1".into();
+        };
+        let cases: [&[StateEdit]; 9] = [
+            &[FILE_COPY, SECOND_VOLUME, SECOND_COPY, other_pool],
+            &[other_pool],
+            &[FILE_COPY, other_missing_disk],
+            &[FILE_COPY, other_missing_disk, NODE_DELETED],
+            &[FILE_COPY, other_pool, NODE_DELETED],
+            // The disk itself has arrived, so there is no copy to complete.
+            &[SECOND_VOLUME],
+            &[FILE_COPY, SECOND_VOLUME, disk_forgotten],
+            &[FILE_COPY, moved_and_deleted],
+            &[FILE_COPY, unfinished_snapshot, NODE_DELETED],
+        ];
+        for edits in cases {
+            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
+            assert!(plan.skipped.is_empty() && plan.changes[0].summary == MOVE_LINE, "{plan}");
+        }
+    }
+
+    #[test]
+    fn an_interrupted_move_to_a_complete_copy_can_be_repeated() {
+        let cluster = cluster_after(&[FILE_COPY, SECOND_VOLUME, SECOND_COPY]);
+        let result = check_interruptions(&cluster, plan_from_node_1);
+        assert_eq!(Vec::from_iter(result.all(ObjectKind::Pv).map(ApiObject::node)), ["node-2"; 2]);
+    }
+
+    const STALE_POOL: StateEdit = |cluster| {
+        let listing = json!({
+            "node": "node-2", "images": [], "missing_disks": [], "absent_images": [],
+            "unreadable_pools": ["fast"],
+            "pool_faults": {"fast": "stale: run `csi-driver-loop confirm-disk fast`"},
+        });
+        cluster.drivers[1].listing = serde_json::from_value(listing).unwrap();
+    };
+
+    #[test]
+    fn move_volumes_command_fails_and_names_a_stale_pool_that_may_have_an_image() {
+        let expected = "PVC default/data: its image may be in pool fast of node-2 (pod \
+            loop-node-2), which is stale: run `csi-driver-loop confirm-disk fast`";
+        let cases: [&[StateEdit]; 2] = [&[STALE_POOL], &[STALE_POOL, NODE_DELETED]];
+        for edits in cases {
+            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
+            assert_eq!(plan.skipped, [expected]);
+            assert!(plan.changes.is_empty() && !plan.to_string().contains("no node has"));
+        }
+    }
+
+    #[test]
+    fn a_volume_that_is_still_on_the_old_node_is_no_error_even_if_another_pool_is_stale() {
+        let mut cluster = cluster_with_nodes(&["node-1", "node-2"]);
+        cluster.add_bound_pvc("node-1/pvc-1", "data");
+        cluster.add_image("node-1/pvc-1", "default/data");
+        STALE_POOL(&mut cluster);
+        let plan = plan_from_node_1(&cluster).unwrap();
+        assert!(plan.changes.is_empty() && plan.skipped.is_empty(), "{plan}");
     }
 
     #[test]
