@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from harness import build, cluster, loop, nodes
+from harness import build, cluster, loop, nodes, scripted
 from harness.cluster import DATA, LOCAL_PATH, NODE, WORK, api, kubectl, until
 from harness.local_path import BY_NAME, add_local_path_class
 from harness.loop_volume import (
@@ -92,6 +92,22 @@ def test_local_path_volume_moves_under_its_name(operator, local_path):
     assert execute("data", DESCRIBE) == files
     # `recover-volumes` and the metrics use this name.
     assert [json.loads(file.read_text())["claim"] for file in DATA.glob("volumes/*.json")] == ["default/data"]
+
+
+def test_a_move_waits_for_another_driver_whose_first_mount_fails(operator):
+    driver = scripted.Driver(ours=True)
+    driver.start()
+    create_data("scripted")
+    driver.fail(scripted.INVALID_ARGUMENT, "NodePublishVolume")
+    # The mount works as soon as the script has read the error.
+    recover = f"! grep -q InvalidArgument events || rm -f {scripted.DIR}/answers/NodePublishVolume"
+    with operator.hook(f'case "$*" in *type=Warning*) real "$@" | tee events; {recover}; exit; esac'):
+        output = operator.run(MOVE)
+    assert "code = InvalidArgument" in output and "moved: default/data" in output
+    start_application()
+    operator.run(FINISH)
+    stop_application()
+    driver.stop()
 
 
 def test_a_class_with_a_template_gets_only_a_volume_that_cannot_share_a_directory(operator, local_path):
