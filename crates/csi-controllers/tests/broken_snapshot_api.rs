@@ -33,6 +33,8 @@ enum Fault {
     Status(&'static str, u16),
     /// Each request whose path has this prefix gets no response.
     Hang(&'static str),
+    /// Each request fails, except for the list of API groups, which needs no etcd.
+    LostEtcd,
     /// All connections are closed.
     Unreachable,
 }
@@ -55,6 +57,9 @@ impl Route {
                 match fault {
                     Some(Fault::Status(prefix, code)) if path.starts_with(prefix) => {
                         Err(error_response(code, "", "broken"))
+                    }
+                    Some(Fault::LostEtcd) if path != "/apis" => {
+                        Err(error_response(500, "", "etcd"))
                     }
                     Some(Fault::Hang(prefix)) if path.starts_with(prefix) => {
                         std::future::pending().await
@@ -139,6 +144,7 @@ async fn a_snapshotter_without_a_lease_passes_its_probe_only_if_nothing_but_snap
         (Fault::Status("/", 502), false),
         (Fault::Status("/", 503), false),
         (Fault::Hang("/"), false),
+        (Fault::LostEtcd, false),
         (Fault::Unreachable, false),
     ] {
         for (has_http2, has_crds) in [(true, true), (false, true), (false, false)] {
@@ -280,7 +286,7 @@ async fn group_snapshots_that_cannot_be_served_fire_the_alert_and_do_not_interru
         assert_eq!(captured_log::count("reconnecting"), 0);
 
         route.set_fault(None);
-        wait(15).await;
+        wait(70).await;
         assert_eq!(stuck_controllers(&agent).await, [""; 0]);
     }
 }

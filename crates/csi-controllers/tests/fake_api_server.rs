@@ -783,6 +783,7 @@ async fn handle_request(
 ) -> Response {
     let segments: Vec<&str> = uri.path().split('/').skip(1).collect();
     match segments[..] {
+        ["readyz"] => return "ok".into_response(),
         ["apis"] => return api_groups_response(&server),
         ["apis", group, version] => {
             return api_resources_response(&server, &format!("{group}/{version}"));

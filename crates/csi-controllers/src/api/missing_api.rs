@@ -104,12 +104,6 @@ impl GroupResource {
     }
 }
 
-/// Checks that the API server responds, with a request that needs neither a particular resource nor
-/// an RBAC permission.
-pub(super) async fn check_discovery(client: &Client) -> kube::Result<()> {
-    read_discovery::<GroupList>(client, "/apis").await.map(drop)
-}
-
 /// Whether a request's path belongs to the API of snapshots or of group snapshots.
 pub(super) fn is_snapshot_api_path(path: &str) -> bool {
     path.split('/').any(|segment| SNAPSHOT_GROUPS.contains(&segment))

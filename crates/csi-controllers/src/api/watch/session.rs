@@ -9,7 +9,7 @@
 //!
 //! The snapshot APIs can fail on a healthy server, for example because of a conversion webhook. So
 //! the check reads snapshots only if their watch is the only one that works. If that watch is the
-//! only one that fails, the check reads the list of API groups instead.
+//! only one that fails, the check reads `/readyz` instead, which also fails without etcd.
 //!
 //! The read does not detect an API server that reaches etcd while its watch cache is stalled. In
 //! that case, only the next *resync*, in which a watch reads all its objects again, finds the
@@ -31,13 +31,13 @@ use crate::api::client::ApiServer;
 use crate::api::error::ReconcileError;
 use crate::api::objects::{Api, ApiObject};
 use crate::api::snapshot_types::{CONTENTS_RESOURCE, GROUP_CONTENTS_RESOURCE};
-use crate::api::{missing_api, objects, parse};
+use crate::api::{objects, parse};
 
 /// The timeout of the read request that tests the watches' connection to the API server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of connection tests after which a broken snapshot API is tried on a new connection,
 /// which may lead to another API server.
-const DISCOVERY_CHECKS_PER_CONNECTION: usize = 20;
+const READINESS_CHECKS_PER_CONNECTION: usize = 20;
 const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two resyncs of a watch is this value multiplied by the number of
 /// watched objects. A resync reads all objects again, so a watch reads on average at most 100
@@ -135,8 +135,8 @@ struct WatchHealthState {
 enum CheckTarget {
     /// A watched resource, with the latest resourceVersion that its watch has received.
     Resource { path: String, watch_version: Option<u64> },
-    /// The list of API groups, in place of a broken snapshot API.
-    Discovery,
+    /// The server's `/readyz`, in place of a broken snapshot API. It needs no RBAC rule of ours.
+    Readiness,
 }
 
 /// The reason why a watch does not work, and the time when the failure began.
@@ -222,7 +222,7 @@ impl WatchSession {
         let connection_health = self.register_watch("connection", true);
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
         let mut check_number = 0;
-        let mut discovery_checks = 0;
+        let mut readiness_checks = 0;
         loop {
             // The delay is random, because all nodes lose their connections at the same time.
             sleep(recheck_interval.mul_f64(0.8 + fastrand::f64() / 2.5)).await;
@@ -247,12 +247,14 @@ impl WatchSession {
             let client = self.0.connection.borrow().clone();
             let result = match target {
                 CheckTarget::Resource { path, watch_version } => {
-                    discovery_checks = 0;
+                    readiness_checks = 0;
                     self.check_connection(&client, &path, watch_version).await
                 }
-                CheckTarget::Discovery => {
-                    discovery_checks += 1;
-                    read_for_check(missing_api::check_discovery(&client)).await.map(drop)
+                CheckTarget::Readiness => {
+                    readiness_checks += 1;
+                    let request = http::Request::get("/readyz").body(Vec::new());
+                    let request = request.map_err(kube::core::request::Error::BuildRequest);
+                    read_for_check(objects::send_request(&client, request)).await.map(drop)
                 }
             };
             match result {
@@ -266,8 +268,8 @@ impl WatchSession {
                 // that error.
                 _ => connection_health.record_success(),
             }
-            if discovery_checks == DISCOVERY_CHECKS_PER_CONNECTION {
-                discovery_checks = 0;
+            if readiness_checks == READINESS_CHECKS_PER_CONNECTION {
+                readiness_checks = 0;
                 self.0.connection.send_replace(self.0.server.new_watch_client());
             }
         }
@@ -367,7 +369,7 @@ impl WatchSession {
         let mut working = Vec::new();
         let mut working_snapshots = Vec::new();
         let mut failing = Vec::new();
-        let mut discovery = Vec::new();
+        let mut readiness = Vec::new();
         for health in self.health_of_watches() {
             if !health.is_essential || health.resource == GROUP_CONTENTS_RESOURCE {
                 continue;
@@ -382,13 +384,13 @@ impl WatchSession {
                 None => working.extend(target),
                 Some(WatchFailure { is_blocking: false, .. }) => {}
                 Some(WatchFailure { cause: WatchFailureCause::BrokenSnapshotApi, .. }) => {
-                    discovery.push(CheckTarget::Discovery);
+                    readiness.push(CheckTarget::Readiness);
                 }
                 Some(_) => failing.extend(target),
             }
         }
         // Working resources are preferred, because one resource can fail on a healthy connection.
-        let choices = [working, working_snapshots, failing, discovery];
+        let choices = [working, working_snapshots, failing, readiness];
         let targets = choices.iter().find(|targets| !targets.is_empty())?;
         targets.get(check_number % targets.len()).cloned()
     }
