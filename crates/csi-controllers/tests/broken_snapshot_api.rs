@@ -254,14 +254,26 @@ async fn a_running_watch_of_snapshots_that_gets_503_makes_no_other_controller_re
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_read_of_snapshots_beside_an_open_watch_reconnects_only_if_etcd_is_lost() {
+    for (fault, reconnects) in [(Fault::Status(SNAPSHOTS, 503), false), (Fault::LostEtcd, true)] {
+        let mut cluster = start_shared_cluster(Controller::Snapshotter).await;
+        let route = Route::for_cluster(&mut cluster, true);
+        cluster.run_controllers();
+        wait(15).await;
+        route.set_fault(Some(fault));
+        wait(10).await;
+        assert_eq!(captured_log::count("reconnecting") > 0, reconnects, "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_snapshotter_without_a_lease_tries_another_api_server_now_and_then() {
     let mut cluster = start_shared_cluster(Controller::Snapshotter).await;
     let route = Route::for_cluster(&mut cluster, true);
     cluster.run_controllers();
     wait(15).await;
-    // The watch stays open, as on a server that has lost etcd.
     route.set_fault(Some(Fault::Status(SNAPSHOTS, 500)));
-    assert!(route.count_connections(10).await > 0);
+    cluster.api.end_watches(false);
     wait(10).await;
     assert!(route.count_connections(120).await > 0);
 }

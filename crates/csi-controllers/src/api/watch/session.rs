@@ -8,8 +8,8 @@
 //! backup, all watches read their objects again.
 //!
 //! The snapshot APIs can fail on a healthy server, for example because of a conversion webhook. So
-//! the check reads snapshots only if their watch is the only one that works. If that watch is the
-//! only one that fails, the check reads `/readyz` instead, which also fails without etcd.
+//! the check reads snapshots only if their watch is the only one that works. If that read or that
+//! watch fails, the server's `/readyz` decides, which also fails without etcd.
 //!
 //! The read does not detect an API server that reaches etcd while its watch cache is stalled. In
 //! that case, only the next *resync*, in which a watch reads all its objects again, finds the
@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use kube::Client;
 use kube::api::{ListParams, Request};
+use kube::core::request::Error as BuildError;
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tokio::sync::{Notify, watch};
@@ -29,6 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::streamed_list::StreamedList;
 use crate::api::client::ApiServer;
 use crate::api::error::ReconcileError;
+use crate::api::missing_api::is_snapshot_api_path;
 use crate::api::objects::{Api, ApiObject};
 use crate::api::snapshot_types::{CONTENTS_RESOURCE, GROUP_CONTENTS_RESOURCE};
 use crate::api::{objects, parse};
@@ -248,13 +250,18 @@ impl WatchSession {
             let result = match target {
                 CheckTarget::Resource { path, watch_version } => {
                     readiness_checks = 0;
-                    self.check_connection(&client, &path, watch_version).await
+                    match self.check_connection(&client, &path, watch_version).await {
+                        Err(ReconcileError::ApiServerUnavailable(_))
+                            if is_snapshot_api_path(&path) =>
+                        {
+                            check_readiness(&client).await
+                        }
+                        result => result,
+                    }
                 }
                 CheckTarget::Readiness => {
                     readiness_checks += 1;
-                    let request = http::Request::get("/readyz").body(Vec::new());
-                    let request = request.map_err(kube::core::request::Error::BuildRequest);
-                    read_for_check(objects::send_request(&client, request)).await.map(drop)
+                    check_readiness(&client).await
                 }
             };
             match result {
@@ -491,6 +498,12 @@ impl WatchHealth {
     pub(super) fn set_version(&self, version: Option<&str>) {
         self.state.lock().version = version.and_then(|version| version.parse().ok());
     }
+}
+
+/// Asks the API server whether it is ready, which includes its connection to etcd.
+async fn check_readiness(client: &Client) -> Result<(), ReconcileError> {
+    let request = http::Request::get("/readyz").body(Vec::new()).map_err(BuildError::BuildRequest);
+    read_for_check(objects::send_request(client, request)).await.map(drop)
 }
 
 /// Waits for the read that tests a connection. Returns `None` if the server is overloaded, because
