@@ -140,7 +140,10 @@ impl<'a> Origin<'a> {
     /// Says what a pool lacks of the image `name`, and how the user can go on.
     fn describe_missing(self, name: &str, has_image_file: bool) -> String {
         if has_image_file {
-            return format!("a readable {name}.json; copy that file, or repair it if it is lost");
+            return format!(
+                "a readable {name}.json; copy that file and {name}.img, which may be cut off, with `rsync -a`, \
+                 or repair that file if it is lost"
+            );
         }
         let way_on = match self {
             Self::Recorded(pod, original) => advice_to_accept(pod, original),
