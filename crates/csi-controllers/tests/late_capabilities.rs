@@ -368,6 +368,20 @@ async fn a_driver_without_list_snapshots_imports_snapshots() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn without_the_gate_an_import_does_not_wait_for_a_driver_that_is_no_longer_ready() {
+    let cluster = start_with_import().await;
+    let later = cluster.api.list("volumesnapshotcontents").remove(0);
+    cluster.api.remove("volumesnapshotcontents", "monday");
+    omit(&cluster, ListSnapshots);
+    cluster.run_controllers();
+    sleep(10 * SECOND).await;
+    cluster.driver.readiness.set("archive", Readiness::waiting("one backend is down"));
+    cluster.api.put("volumesnapshotcontents", later);
+    sleep(6 * SECOND).await;
+    assert!(is_snapshot_ready(&cluster));
+}
+
+#[tokio::test(start_paused = true)]
 async fn objects_that_need_no_missing_capability_cause_no_question() {
     let mut cluster = start_snapshotter(|_| {}).await;
     cluster.options.controllers.extend([Controller::Provisioner, Controller::Resizer]);

@@ -63,15 +63,9 @@ pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Aborted,
 ];
 
-/// The methods after whose final error the controllers assume that the storage has not changed.
-const METHODS_WITH_FINAL_ERRORS: [&str; 6] = [
-    "CreateVolume",
-    "CreateSnapshot",
-    "CreateVolumeGroupSnapshot",
-    "ControllerPublishVolume",
-    "ControllerExpandVolume",
-    "ControllerModifyVolume",
-];
+/// The methods after whose final error the controllers assume that nothing was created or attached.
+const METHODS_WITH_FINAL_ERRORS: [&str; 4] =
+    ["CreateVolume", "CreateSnapshot", "CreateVolumeGroupSnapshot", "ControllerPublishVolume"];
 
 /// How long the client still waits for a response after the gRPC deadline of a driver call, so that
 /// the driver's own error message can arrive.
@@ -404,12 +398,13 @@ impl DriverClient {
     /// Queries the driver's name and capabilities. For a driver with local volumes, also queries
     /// the node's name and topology.
     ///
-    /// Without `--gate-on-readiness`, this function also calls Probe, and fails if the driver is
-    /// not ready. With that flag, detaching must not wait for the driver's readiness, so
-    /// [`Self::confirm_readiness`] calls Probe instead.
+    /// If `is_starting` and without `--gate-on-readiness`, this function also calls Probe, and fails
+    /// if the driver is not ready. With that flag, detaching must not wait for the driver's
+    /// readiness, so [`Self::confirm_readiness`] calls Probe instead.
     pub(super) async fn describe_driver(
         &self,
         config: &ResolvedConfig,
+        is_starting: bool,
     ) -> Result<DriverInfo, ReconcileError> {
         let mut identity = IdentityClient::new(self.intercepted_channel());
         let info = self.call(identity.get_plugin_info(GetPluginInfoRequest {})).await?;
@@ -417,10 +412,8 @@ impl DriverClient {
         self.metrics.set_plugin(&info);
         let name = self.name.lock().insert(info.name).clone();
         let gates_on_readiness = *config.gate_on_readiness.borrow();
-        if !gates_on_readiness
-            && self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false)
-        {
-            return Err(ReconcileError::Pending("Probe returned ready=false"));
+        if is_starting && !gates_on_readiness {
+            self.check_probe().await?;
         }
 
         let request = GetPluginCapabilitiesRequest {};
@@ -444,6 +437,15 @@ impl DriverClient {
         let has_group_snapshots =
             config.manages_group_snapshots() && self.supports_group_snapshots().await?;
         Ok(DriverInfo { name, scope, capabilities, has_group_snapshots, provisioner_identity })
+    }
+
+    /// Calls Probe, and fails if the driver is not ready.
+    pub(super) async fn check_probe(&self) -> Result<(), ReconcileError> {
+        let mut identity = IdentityClient::new(self.intercepted_channel());
+        if self.call(identity.probe(ProbeRequest {})).await?.ready == Some(false) {
+            return Err(ReconcileError::Pending("Probe returned ready=false"));
+        }
+        Ok(())
     }
 
     /// Calls NodeGetCapabilities, and returns whether the driver supports NodeExpandVolume.

@@ -402,7 +402,7 @@ async fn describe_driver_with_retries(
     let started_at = Instant::now();
     error_sender.send_replace(Some(NO_RESPONSE_MESSAGE.to_owned()));
     loop {
-        let result = driver_watch.ask_for_description(driver_client, config).await;
+        let result = driver_watch.ask(driver_client.describe_driver(config, true), true).await;
         let previous_error =
             error_sender.send_replace(result.as_ref().err().map(ReconcileError::to_string));
         let error = match result {

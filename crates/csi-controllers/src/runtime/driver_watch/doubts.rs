@@ -2,7 +2,7 @@
 //!
 //! Some drivers omit capabilities while they start, or while their backend is down. An object that
 //! misses a capability therefore has a [`Doubt`], until the driver's [`Answers`] give the
-//! [`Evidence`] that the object needs. Only the answers of a ready driver count.
+//! [`Evidence`] that the object needs. No answer counts while the gate is closed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const MAX_SILENT_DELAY: Duration = Duration::from_secs(20);
 pub(crate) enum Evidence {
     /// The answer to a question that has begun after the doubt.
     NewAnswer,
-    /// An unbroken series of such answers that spans [`LASTING_ABSENCE`].
+    /// An unbroken series of such answers from a ready driver that spans [`LASTING_ABSENCE`].
     LastingAbsence,
     /// Any result of NodeGetCapabilities from the driver's current process.
     NodeAnswer,
@@ -41,7 +41,6 @@ pub(crate) struct Doubt {
 pub(super) struct Answers {
     /// The number of questions that have begun. They never overlap.
     pub(super) question_count: u64,
-    /// The latest answer of a ready driver.
     latest: Option<Answer>,
     /// The time since which a ready driver has answered each question.
     ready_since: Option<Instant>,
@@ -67,10 +66,10 @@ impl Doubt {
 }
 
 impl Answers {
-    /// Records that a ready driver has answered the latest question.
-    pub(super) fn record_answer(&mut self, now: Instant) {
+    /// Records that the driver has answered the latest question.
+    pub(super) fn record_answer(&mut self, now: Instant, is_ready: bool) {
         self.latest = Some(Answer { question: self.question_count, received_at: now });
-        self.ready_since.get_or_insert(now);
+        self.ready_since = is_ready.then(|| self.ready_since.unwrap_or(now));
     }
 
     /// Records that the driver has not answered, or was not ready.

@@ -32,22 +32,29 @@ pub(super) struct Questions {
     pub(super) answers: watch::Sender<Answers>,
     /// Notified when an object waits for an answer.
     is_wanted: Notify,
-    /// The token of which each doubt about the driver's description has a clone.
-    doubt_token: Arc<()>,
+    /// The token of which each doubt that needs [`Evidence::NewAnswer`] has a clone.
+    new_answer_token: Arc<()>,
+    /// The token of which each doubt that needs [`Evidence::LastingAbsence`] has a clone.
+    lasting_absence_token: Arc<()>,
     /// Whether an object has ever needed NodeGetCapabilities.
     includes_node: AtomicBool,
 }
 
 impl DriverWatch {
     pub(crate) fn new_doubt(&self, evidence: Evidence) -> Doubt {
-        let Questions { answers, doubt_token, includes_node, .. } = &*self.questions;
-        let is_about_node = evidence == Evidence::NodeAnswer;
-        includes_node.fetch_or(is_about_node, Ordering::Relaxed);
+        let Questions { answers, new_answer_token, lasting_absence_token, includes_node, .. } =
+            &*self.questions;
+        includes_node.fetch_or(evidence == Evidence::NodeAnswer, Ordering::Relaxed);
+        let token = match evidence {
+            Evidence::NewAnswer => Some(new_answer_token),
+            Evidence::LastingAbsence => Some(lasting_absence_token),
+            Evidence::NodeAnswer => None,
+        };
         Doubt {
             evidence,
             raised_at: Instant::now(),
             earlier_questions: answers.borrow().question_count,
-            _token: (!is_about_node).then(|| Arc::clone(doubt_token)),
+            _token: token.cloned(),
         }
     }
 
@@ -71,19 +78,19 @@ impl DriverWatch {
         self.questions.answers.borrow().node_expansion.clone()
     }
 
-    /// Queries the driver's description, and records the result for the doubts.
-    pub(super) async fn ask_for_description(
+    /// Runs `description`, and records its result for the doubts. `has_passed_probe` says whether the
+    /// driver is known to be ready if it answers, as far as the gate does not decide that.
+    pub(super) async fn ask(
         &self,
-        driver_client: &DriverClient,
-        config: &ResolvedConfig,
+        description: impl Future<Output = Result<DriverInfo, ReconcileError>>,
+        has_passed_probe: bool,
     ) -> Result<DriverInfo, ReconcileError> {
         let answers = &self.questions.answers;
         answers.send_modify(|answers| answers.question_count += 1);
-        // Without the gate, the description includes a Probe.
         let was_ready = self.check_ready().is_ok();
-        let result = driver_client.describe_driver(config).await;
+        let result = description.await;
         if result.is_ok() && was_ready && self.check_ready().is_ok() {
-            answers.send_modify(|answers| answers.record_answer(Instant::now()));
+            answers.send_modify(|answers| answers.record_answer(Instant::now(), has_passed_probe));
         } else {
             answers.send_modify(Answers::record_interruption);
         }
@@ -100,7 +107,9 @@ impl DriverWatch {
         driver_sender: &watch::Sender<Option<Arc<DriverInfo>>>,
         recovery_sender: &watch::Sender<()>,
     ) -> ! {
-        let has_doubts = || Arc::strong_count(&self.questions.doubt_token) > 1;
+        let is_held = |token| Arc::strong_count(token) > 1;
+        let needs_ready_driver = || is_held(&self.questions.lasting_absence_token);
+        let has_doubts = || is_held(&self.questions.new_answer_token) || needs_ready_driver();
         let mut described_at = Instant::now();
         loop {
             tokio::select! {
@@ -115,7 +124,11 @@ impl DriverWatch {
             // This question also serves the requests that have arrived during the pause.
             self.questions.is_wanted.notified().now_or_never();
             self.ask_for_node_expansion(driver_client, recovery_sender).await;
-            match self.ask_for_description(driver_client, config).await {
+            // Without the gate, only a skipped detach waits for a ready driver.
+            let has_gate = *self.gate_on_readiness.borrow();
+            let has_passed_probe =
+                has_gate || (needs_ready_driver() && driver_client.check_probe().await.is_ok());
+            match self.ask(driver_client.describe_driver(config, false), has_passed_probe).await {
                 Ok(answer) => {
                     if let Some(driver) = with_gained_capabilities(&known, answer) {
                         known = Arc::new(driver);
