@@ -11,6 +11,10 @@ import pytest
 from disks import linux, manual
 from disks.host import ROOT
 from disks.manual import NEW, POOL, attempt, loop_disk, record_of
+from disks.waiting import TIME_FACTOR
+
+# A test can run its step over 150 times, and shares the processors with seven other tests.
+pytestmark = pytest.mark.timeout(1200 * TIME_FACTOR)
 
 IMAGE, BACKUP = POOL / "volumes/pvc-1.img", ROOT / "var/pvc-1.img"
 FILES = {"volumes/pvc-1.img": "original", "volumes/pvc-1.json": "metadata", "snapshots/snapshot-1.img": "snapshot"}
