@@ -250,7 +250,7 @@ impl Reconciler for PvcReconciler {
         // Discard any version that the watch has cached during this attempt, because that version
         // may be older than our own changes to the PVC.
         self.pvc_cache.lock().take(&id.key);
-        // A refusal that still waits for the driver's answer is no failed attempt.
+        // A refusal that still waits for the driver's answer does not count as a failed attempt.
         let result = result.map_err(|error| attempts.postpone_refusal(&self.context, error));
         let metrics = &self.context.metrics.provisioning;
         match result {

@@ -86,8 +86,8 @@ impl<'a> Refusals<'a> {
     /// Refuses each pool that has copies from a disk, if no node has both files of another image of
     /// that disk.
     ///
-    /// Only the images of `objects` count, because a volume that an earlier run has moved may have
-    /// been deleted since.
+    /// It ignores images that are not in `objects`, because a volume that an earlier run has moved
+    /// may have been deleted since.
     fn add_incomplete(
         &mut self,
         old_driver: Option<&NodeDriver>,

@@ -137,7 +137,7 @@ struct WatchHealthState {
 enum CheckTarget {
     /// A watched resource, with the latest resourceVersion that its watch has received.
     Resource { path: String, watch_version: Option<u64> },
-    /// The server's `/readyz`, in place of a broken snapshot API. It needs no RBAC rule of ours.
+    /// The server's `/readyz`, in place of a broken snapshot API. Every client may read it.
     Readiness,
 }
 

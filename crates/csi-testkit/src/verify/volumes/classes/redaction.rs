@@ -105,7 +105,7 @@ fn is_surely_confidential(key: &str) -> bool {
         || ["secretkey", "clientsecret", "adminkey", "userkey"].contains(&key.as_str())
 }
 
-/// Whether a value is a path in a directory, such as that of the file with a token.
+/// Whether a value is a path in a directory, such as the path of a token file.
 fn is_path(value: &str) -> bool {
     value.trim_start_matches('.').strip_prefix('/').is_some_and(|rest| rest.contains('/'))
 }
