@@ -15,8 +15,8 @@ use tempfile::{NamedTempFile, TempDir};
 use tokio::net::TcpSocket;
 
 /// The timeout for every wait in the tests. A wait comes close to this timeout only if something
-/// hangs.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// hangs. A debug build reads the largest files in about a minute if eight tests share two cores.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The most bytes that a test's socket adds to the path of the directory for temporary files.
 const SOCKET_PATH_LEN: usize = 100;
