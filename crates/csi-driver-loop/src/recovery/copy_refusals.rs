@@ -18,7 +18,7 @@ type PoolKey<'a> = (&'a str, &'a str);
 pub(super) struct Refusals<'a> {
     /// The reason for each copy that may differ from the old node's image, by the image's name.
     doubtful: BTreeMap<PoolKey<'a>, BTreeMap<&'a str, String>>,
-    /// The first image that each pool lacks, with the advice for the user.
+    /// What each pool lacks, with the advice for the user.
     incomplete: BTreeMap<PoolKey<'a>, String>,
 }
 
@@ -94,15 +94,14 @@ impl<'a> Refusals<'a> {
         objects: &[&ApiObject],
         images: &BTreeMap<&'a str, Vec<LocatedImage<'a>>>,
     ) {
-        let mut missing_by_disk = BTreeMap::new();
+        let mut missing_by_disk = BTreeMap::<_, Vec<_>>::new();
         let mut copied = Vec::new();
         for object in objects {
             let Some(origin) = Origin::find(object, old_driver) else { continue };
             let name = image_name(object.handle());
             let copies = images.get(name).map_or(&[][..], Vec::as_slice);
             if copies.iter().all(|copy| copy.image.damaged) {
-                let describe = || origin.describe_missing(name, !copies.is_empty());
-                missing_by_disk.entry(origin.disk()).or_insert_with(describe);
+                missing_by_disk.entry(origin.disk()).or_default().push((name, !copies.is_empty()));
             }
             copied.extend(copies.iter().map(|copy| (origin, *copy)));
         }
@@ -111,7 +110,9 @@ impl<'a> Refusals<'a> {
             let is_own_disk = matches!(origin, Origin::Recorded(_, original)
                 if original.is_own_disk(copy.image.arrived_with.as_ref()));
             if !is_own_disk && let Some(missing) = missing_by_disk.get(&origin.disk()) {
-                self.incomplete.entry(pool_key(copy)).or_insert_with(|| missing.clone());
+                let (name, has_image_file) = missing[0];
+                let describe = || origin.describe_missing(name, has_image_file, missing.len());
+                self.incomplete.entry(pool_key(copy)).or_insert_with(describe);
             }
         }
     }
@@ -137,8 +138,9 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Says what a pool lacks of the image `name`, and how the user can go on.
-    fn describe_missing(self, name: &str, has_image_file: bool) -> String {
+    /// Says what a pool lacks of the image `name`, and how the user can go on. `count` is the number
+    /// of missing images of this disk, all of which the advice for a lost image gives up.
+    fn describe_missing(self, name: &str, has_image_file: bool, count: usize) -> String {
         if has_image_file {
             return format!(
                 "a readable {name}.json; copy that file and {name}.img, which may be cut off, with `rsync -a`, \
@@ -152,9 +154,12 @@ impl<'a> Origin<'a> {
                  `csi-driver-loop delete-lost-volumes --node {node}` first"
             ),
         };
+        let files = ".img and .json files with their times, as `rsync -a` does";
+        if count == 1 {
+            return format!("the image {name}; copy its {files}; if that image is lost, {way_on}");
+        }
         format!(
-            "the image {name}; copy its .img and .json files with their times, as `rsync -a` does; \
-             if that image is lost, {way_on}"
+            "{count} images, such as {name}; copy their {files}; only if all {count} are lost, {way_on}"
         )
     }
 }

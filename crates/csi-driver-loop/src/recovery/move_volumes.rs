@@ -554,6 +554,25 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_counts_all_missing_images_that_its_advice_would_give_up() {
+        let third_volume: StateEdit = |cluster| {
+            cluster.add_bound_pvc("node-1/fast-1/pvc-3", "cache");
+            record_image(cluster, "node-1/fast-1/pvc-3");
+        };
+        let one = ["lacks the image pvc-2;", "if that image is lost"];
+        let two = ["lacks 2 images, such as pvc-2;", "only if all 2 are lost"];
+        let cases: [(&[StateEdit], _); 3] = [
+            (&[FILE_COPY, SECOND_VOLUME], one),
+            (&[FILE_COPY, SECOND_VOLUME, third_volume], two),
+            (&[SECOND_VOLUME, third_volume, NODE_DELETED], two),
+        ];
+        for (edits, expected) in cases {
+            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
+            assert!(expected.iter().all(|text| plan.skipped[0].contains(text)), "{plan}");
+        }
+    }
+
+    #[test]
     fn a_volume_moves_if_no_image_is_missing_from_a_copy_of_its_own_disk() {
         let other_pool: StateEdit = |cluster| {
             cluster.add_bound_pvc("node-1/pvc-3", "cache");
