@@ -48,7 +48,6 @@ use crate::api::well_known_names::sanitize_name;
 use crate::runtime::call_tracking;
 use crate::runtime::context::ControllerContext;
 use crate::runtime::driver_client::UNKNOWN_OUTCOME_CODES;
-use crate::runtime::driver_watch::Evidence;
 use crate::runtime::object_cache::{CacheLookup, ObjectCache};
 use crate::runtime::queue::{Reconciler, RetryState, WorkQueue};
 use crate::runtime::shared_watches::SharedWatches;
@@ -185,7 +184,7 @@ impl Reconciler for AttachmentReconciler {
             AttachmentStep::Nothing => attachment,
             AttachmentStep::Attach => {
                 attempts.begin_step("attach", &attachment.metadata.uid)?;
-                self.attach(&attachment, attempts).await?
+                self.attach(&attachment).await?
             }
             AttachmentStep::RefreshPublishContext => {
                 attempts.begin_step("attach", &attachment.metadata.uid)?;
@@ -293,22 +292,17 @@ impl AttachmentReconciler {
 
     /// Attaches the volume of a VolumeAttachment, and returns the object with its new status.
     ///
-    /// If the driver confirms that it does not support ControllerPublishVolume, this function only
-    /// sets `status.attached` to true.
+    /// If the driver does not support ControllerPublishVolume, this function only sets
+    /// `status.attached` to true. It does not ask the driver again, because the start of every pod
+    /// of such a driver would wait for the answer.
     async fn attach(
         &self,
         attachment: &VolumeAttachment,
-        attempts: &mut RetryState,
     ) -> Result<Box<VolumeAttachment>, ReconcileError> {
         let ControllerContext { driver, driver_watch, .. } = &self.context;
         let id = &ObjectId::from_object(attachment);
         driver_watch.check_ready()?;
         if !driver.has_capability(ControllerCapability::PublishUnpublishVolume) {
-            attempts.require_evidence(
-                &self.context,
-                "PUBLISH_UNPUBLISH_VOLUME",
-                Evidence::NewAnswer,
-            )?;
             return self.patch_status(id, json!({"attached": true, "attachError": null})).await;
         }
         let request = self.prepare_publish(attachment).await?;

@@ -72,11 +72,12 @@ fn is_snapshot_ready(cluster: &TestCluster) -> bool {
     cluster.api.list("volumesnapshotcontents")[0]["status"]["readyToUse"] == true
 }
 
-/// Runs the controllers for 10 s. ControllerGetCapabilities then hangs while the result is true.
-async fn start_with_hanging_question(cluster: &mut TestCluster) -> Arc<AtomicBool> {
+/// Runs the controllers for 10 s. ControllerGetCapabilities then hangs while the returned flag is
+/// true.
+async fn start_with_hanging_question(cluster: &mut TestCluster) -> (Arc<AtomicBool>, DriverProxy) {
     let result = Arc::new(AtomicBool::new(false));
     let hangs = Arc::clone(&result);
-    DriverProxy::start(cluster, move |method| {
+    let proxy = DriverProxy::start(cluster, move |method| {
         let body = Body::from_stream(stream::pending::<io::Result<Bytes>>());
         (method == "ControllerGetCapabilities" && hangs.load(Ordering::Relaxed))
             .then(|| ([("content-type", "application/grpc")], body).into_response())
@@ -84,7 +85,7 @@ async fn start_with_hanging_question(cluster: &mut TestCluster) -> Arc<AtomicBoo
     cluster.run_controllers();
     sleep(10 * SECOND).await;
     result.store(true, Ordering::Relaxed);
-    result
+    (result, proxy)
 }
 
 #[tokio::test(start_paused = true)]
@@ -321,11 +322,37 @@ async fn the_old_controllers_do_not_take_the_work_that_has_waited_for_a_changed_
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attach_is_not_skipped_if_the_driver_has_declared_that_capability_since_the_start() {
-    let cluster = start_with_attachment().await;
+async fn an_attach_without_the_capability_takes_no_call_and_one_request_even_if_the_driver_hangs() {
+    let mut cluster = start_with_attachment().await;
+    let mut later = attachment(&cluster);
+    cluster.api.remove("volumeattachments", "a");
+    omit(&cluster, PublishUnpublishVolume);
+    let (_, proxy) = start_with_hanging_question(&mut cluster).await;
+    proxy.take_calls();
+    for number in 1..=20 {
+        let name = format!("later-{number}");
+        later["metadata"] = json!({"name": name});
+        let earlier_requests = cluster.api.single_object_requests().len();
+        cluster.api.put("volumeattachments", later.clone());
+        sleep(Duration::from_millis(1)).await;
+        let status = &cluster.api.get("volumeattachments", &name).unwrap()["status"];
+        assert_eq!(status["attached"], true);
+        sleep(SECOND).await;
+        assert_eq!(cluster.api.single_object_requests().len(), earlier_requests + 1);
+    }
+    assert_eq!(proxy.take_calls(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attach_is_not_skipped_after_a_restart_of_the_driver_with_that_capability() {
+    let mut cluster = start_with_attachment().await;
     let later = attachment(&cluster);
     cluster.api.remove("volumeattachments", "a");
+    let relay = start_relay(&mut cluster);
     start_without(&cluster, PublishUnpublishVolume).await;
+    relay.abort();
+    sleep(Duration::from_millis(1)).await;
+    start_relay(&mut cluster);
     cluster.api.put("volumeattachments", later);
     eventually("attached", || attachment(&cluster)["status"]["attached"] == true).await;
     assert!(cluster.driver.is_attached("data"));
@@ -338,7 +365,7 @@ async fn a_skipped_step_that_gets_no_answer_is_reported_and_continues_after_the_
     cluster.api.remove("volumesnapshotcontents", "monday");
     cluster.set_flags("--retry-interval-start=5m");
     omit(&cluster, ListSnapshots);
-    let hangs = start_with_hanging_question(&mut cluster).await;
+    let (hangs, _) = start_with_hanging_question(&mut cluster).await;
     cluster.api.put("volumesnapshotcontents", later);
     cluster.wait_for_event("SnapshotContentCheckandUpdateFailed", "LIST_SNAPSHOTS").await;
     assert!(cluster.api.list("volumesnapshotcontents")[0]["status"].is_null());
