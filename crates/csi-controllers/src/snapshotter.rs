@@ -189,12 +189,12 @@ async fn wait_for_crds(
             }
         }
         let is_blocking = health.failure().is_some_and(|failure| failure.is_blocking);
-        // Groups are checked less often, because most clusters never get their CRDs.
-        let interval = if is_for_groups { CRD_POLL_INTERVAL * 6 } else { CRD_POLL_INTERVAL };
+        // Groups are checked less often, because most clusters never get their CRDs. After a
+        // blocking failure, a late check would make the snapshotter stuck on a healthy server.
+        let is_rare = is_for_groups && !is_blocking;
+        let interval = if is_rare { CRD_POLL_INTERVAL * 6 } else { CRD_POLL_INTERVAL };
         sleep(interval.mul_f64(0.75 + fastrand::f64() / 4.0)).await;
-        if (is_for_groups || !is_blocking)
-            && let Some(node_count) = node_count
-        {
+        if !is_blocking && let Some(node_count) = node_count {
             sleep(node_count.random_delay(CRD_POLL_DELAY_PER_NODE).await).await;
         }
     }

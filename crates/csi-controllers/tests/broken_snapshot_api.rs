@@ -318,3 +318,53 @@ async fn group_snapshots_that_are_forbidden_or_that_the_driver_lacks_fire_no_ale
         assert_eq!(stuck_controllers(&agent).await, [""; 0], "{code}");
     }
 }
+
+/// Returns a snapshotter for the cluster, and one for a node among 100. Their driver has group
+/// snapshots, but the cluster lacks these CRDs.
+async fn start_without_group_crds() -> [TestCluster; 2] {
+    let mut local = TestCluster::start().await;
+    local.options.controllers = vec![Controller::Snapshotter];
+    for number in 1..=100 {
+        local.add_node(&format!("node-{number}"), "a");
+    }
+    let clusters = [start_shared_cluster(Controller::Snapshotter).await, local];
+    for cluster in &clusters {
+        cluster.api.remove_api("groupsnapshot.storage.k8s.io");
+    }
+    clusters
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_outage_during_a_poll_for_the_group_crds_makes_no_snapshotter_stuck() {
+    for prefix in ["/", GROUP_SNAPSHOTS] {
+        for mut cluster in start_without_group_crds().await {
+            let route = Route::for_cluster(&mut cluster, true);
+            route.set_fault(Some(Fault::Status(prefix, 503)));
+            let controllers = cluster.run_controllers();
+            wait(12).await;
+            route.set_fault(None);
+            wait(120).await;
+            assert_eq!(captured_log::count("controller is stuck"), 0, "{prefix}");
+            controllers.abort();
+        }
+        assert_eq!(captured_log::count("controller state: working"), 2, "{prefix}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_group_crds_are_polled_rarely_and_a_lasting_failure_of_that_poll_fires_the_alert() {
+    // One poll takes at least 45 s, and on a node an average of 50 s more.
+    for (mut cluster, max_polls) in start_without_group_crds().await.into_iter().zip([81, 55]) {
+        let route = Route::for_cluster(&mut cluster, true);
+        let agent = cluster.run_with_agent().await;
+        wait(3600).await;
+        // Each poll tries both versions of the API.
+        let polls = cluster.api.request_count("GET volumegroupsnapshotcontents") / 2;
+        assert!((20..=max_polls).contains(&polls), "{polls}");
+        assert_eq!(stuck_controllers(&agent).await, [""; 0]);
+
+        route.set_fault(Some(Fault::Status(GROUP_SNAPSHOTS, 503)));
+        wait(200).await;
+        assert_eq!(stuck_controllers(&agent).await, ["snapshotter"]);
+    }
+}
