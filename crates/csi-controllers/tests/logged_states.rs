@@ -6,8 +6,12 @@ use csi_controllers::Controller;
 use csi_identity::{Endpoint, Readiness};
 use tokio::time::sleep;
 
+use crate::fake_driver::DRIVER_WITHOUT_PROVISIONING;
 use crate::shared_volumes::start_shared_cluster;
-use crate::{captured_log, eventually};
+use crate::{TestCluster, captured_log, eventually};
+
+const CONTROLLERS: [Controller; 4] =
+    [Controller::Provisioner, Controller::Attacher, Controller::Resizer, Controller::Snapshotter];
 
 fn logged(state: &str) -> usize {
     captured_log::count(&format!("controller state: {state}"))
@@ -60,4 +64,68 @@ async fn a_second_replica_logs_that_it_stands_by_until_it_takes_over() {
     assert_eq!(logged("working"), 1);
     leader.stop().await;
     eventually("the replica works", || logged("working") == 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_controller_whose_api_server_never_responds_never_logs_that_it_works() {
+    let assert_never_works = async |mut cluster: TestCluster| {
+        cluster.dialer = cluster.api.slow_dialer(Duration::from_secs(3600));
+        let controllers = cluster.run_controllers();
+        sleep(Duration::from_secs(120)).await;
+        assert_eq!(["starting", "working"].map(logged), [1, 0], "{:?}", cluster.options);
+        controllers.abort();
+    };
+    for controller in CONTROLLERS {
+        assert_never_works(start_shared_cluster(controller).await).await;
+    }
+    assert_never_works(TestCluster::start().await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_controller_is_starting_until_its_last_essential_watch_has_had_a_response() {
+    // Late StorageClasses delay the start of the watch of PVCs.
+    for late in [&["persistentvolumes"][..], &["storageclasses", "persistentvolumeclaims"]] {
+        let mut cluster = start_shared_cluster(Controller::Provisioner).await;
+        cluster.dialer = cluster.api.dialer_with_late_lists(late, Duration::from_secs(4));
+        let controllers = cluster.run_controllers();
+        sleep(Duration::from_millis(3500)).await;
+        assert_eq!(["starting", "working"].map(logged), [1, 0], "{late:?}");
+        eventually("the controller works", || logged("working") == 1).await;
+        controllers.abort();
+    }
+}
+
+/// Runs the controller for a moment, and asserts that it logs `working` without a failure.
+async fn assert_works_at_once(cluster: TestCluster) {
+    let controllers = cluster.run_controllers();
+    sleep(Duration::from_millis(2500)).await;
+    assert_eq!(["working", "retrying"].map(logged), [1, 0]);
+    controllers.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshotter_works_without_the_snapshot_crds_or_without_permissions_for_groups() {
+    let cluster = start_shared_cluster(Controller::Snapshotter).await;
+    cluster.api.remove_api("snapshot.storage.k8s.io");
+    cluster.api.remove_api("groupsnapshot.storage.k8s.io");
+    assert_works_at_once(cluster).await;
+
+    let cluster = start_shared_cluster(Controller::Snapshotter).await;
+    cluster.api.forbid("GET volumegroupsnapshotcontents");
+    assert_works_at_once(cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_controller_that_the_driver_gives_nothing_to_do_works() {
+    for controller in CONTROLLERS {
+        let mut cluster = start_shared_cluster(controller).await;
+        cluster.replace_driver(DRIVER_WITHOUT_PROVISIONING, &[]).await;
+        cluster.driver.capabilities.lock().declared.clear();
+        assert_works_at_once(cluster).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_provisioner_on_a_node_works_without_waiting_for_an_event_or_a_connection_test() {
+    assert_works_at_once(TestCluster::start().await).await;
 }

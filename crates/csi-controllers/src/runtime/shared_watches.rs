@@ -172,11 +172,15 @@ impl SharedWatches {
         );
         if driver.local_node().is_none() {
             self.start_shared_watch(InitialSync::List, true, pv_listeners, |_| true);
+            // This placeholder keeps the controllers in the state `starting` until the watch begins.
+            let delayed_watch = (!pvc_listeners.is_empty())
+                .then(|| self.session.register_watch("persistentvolumeclaims", true));
             // A PVC that is reconciled before these lists are complete costs three more requests.
             tokio::select! {
                 _ = timeout(MAX_PVC_WATCH_DELAY, first_lists) => {}
                 Some(never) = self.tasks.next() => never,
             }
+            drop(delayed_watch);
             self.pvc_watch_lag.on_pvc_watch_start();
             self.start_shared_watch(InitialSync::List, true, pvc_listeners, |_| true);
         } else {

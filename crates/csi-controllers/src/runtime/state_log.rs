@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use csi_identity::printable_line;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::Controller;
 use crate::api::watch::WatchSession;
@@ -17,8 +17,6 @@ use crate::runtime::driver_watch::DriverWatch;
 use crate::runtime::stuck_detection::StuckDetector;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a controller must have run to count as working, so that a refused watch shows first.
-const START_TIME: Duration = Duration::from_secs(1);
 
 /// Knows which controllers run in this process, and logs their states.
 #[derive(Default)]
@@ -29,7 +27,6 @@ pub(crate) struct StateLog {
 
 /// One run of some controllers. They count as running until this value is dropped.
 pub(crate) struct ControllerRun {
-    started_at: Instant,
     session: WatchSession,
 }
 
@@ -41,7 +38,7 @@ impl StateLog {
         controllers: &[Controller],
         session: &WatchSession,
     ) -> Arc<ControllerRun> {
-        let run = Arc::new(ControllerRun { started_at: Instant::now(), session: session.clone() });
+        let run = Arc::new(ControllerRun { session: session.clone() });
         for &controller in controllers {
             self.runs.lock()[controller as usize] = Arc::downgrade(&run);
         }
@@ -85,13 +82,15 @@ pub(crate) fn log_state(controller: Controller, state: &str) {
 impl ControllerRun {
     /// Returns the state of controllers that are neither paused nor stuck.
     fn state(&self) -> String {
-        for watch in self.session.health_of_watches() {
+        let watches = self.session.health_of_watches();
+        for watch in &watches {
             if let Some(failure) = watch.failure()
                 && failure.is_blocking
             {
                 return format!("retrying: {}: {}", watch.resource, failure.message);
             }
         }
-        if self.started_at.elapsed() < START_TIME { "starting" } else { "working" }.to_owned()
+        let is_starting = watches.iter().any(|watch| watch.is_essential_and_starting());
+        if is_starting { "starting" } else { "working" }.to_owned()
     }
 }

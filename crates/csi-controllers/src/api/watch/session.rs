@@ -120,6 +120,8 @@ pub(crate) struct WatchHealth {
 
 #[derive(Default)]
 struct WatchHealthState {
+    /// Whether a watch request has ever had a successful response.
+    has_response: bool,
     /// The current failure, or `None` while the watch works.
     failure: Option<WatchFailure>,
     /// The URL path from which the watched resource can be read to test the API server connection,
@@ -222,6 +224,8 @@ impl WatchSession {
     /// `resource="connection"`.
     pub(crate) async fn keep_checking_connection(&self) -> ! {
         let connection_health = self.register_watch("connection", true);
+        // The first test comes later, and the controllers do not wait for it.
+        connection_health.state.lock().has_response = true;
         let WatchIntervals { check_interval, recheck_interval, .. } = self.0.intervals;
         let mut check_number = 0;
         let mut readiness_checks = 0;
@@ -415,6 +419,13 @@ impl WatchHealth {
         self.state.lock().failure.clone()
     }
 
+    /// Returns whether the controller needs this watch, and the watch has had neither a response nor
+    /// a failure yet.
+    pub(crate) fn is_essential_and_starting(&self) -> bool {
+        let state = self.state.lock();
+        self.is_essential && !state.has_response && state.failure.is_none()
+    }
+
     pub(crate) fn record_success(&self) {
         self.state.lock().failure = None;
     }
@@ -486,9 +497,11 @@ impl WatchHealth {
         self.state.lock().path.get_or_insert_with(|| path.to_owned());
     }
 
-    /// Records whether the response to a watch request uses HTTP/2.
+    /// Records the successful response to a watch request, and whether it uses HTTP/2.
     pub(super) fn on_response(&self, is_http2: bool) {
-        self.state.lock().is_http2 = is_http2;
+        let mut state = self.state.lock();
+        state.has_response = true;
+        state.is_http2 = is_http2;
     }
 
     pub(super) fn version(&self) -> Option<u64> {
