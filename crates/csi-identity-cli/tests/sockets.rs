@@ -6,9 +6,9 @@ use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cli_process::{CliProcess, run_cli, wait_for};
+use crate::cli_process::{CliOutput, CliProcess, run_cli, wait_for};
 use crate::test_node::TestNode;
 
 /// Starts `csi-identity serve` on this socket, without waiting for the socket to exist.
@@ -74,6 +74,62 @@ fn the_agent_and_the_sidecars_refuse_a_relative_or_long_path_and_so_does_verify(
                 CliProcess::start_with(&arguments.join(" "), |command| command.arg0(name));
             process.wait().assert_exit(2, &[error]);
         }
+    }
+}
+
+/// Checks CSI-ID-320 for a pod with this container. `own_endpoint` is the command's `CSI_ENDPOINT`.
+fn verify_container(container: &Value, own_endpoint: Option<&str>) -> CliOutput {
+    let node = TestNode::new();
+    let _driver = own_endpoint.map(|_| node.start_driver());
+    let pod = node.path("pod.yaml");
+    let manifest = json!({"kind": "Pod", "spec": {"containers": [container]}});
+    fs::write(&pod, manifest.to_string()).unwrap();
+    let socket = node.socket();
+    let args = format!("verify --manifests {pod} --only CSI-ID-320");
+    let process = CliProcess::start_with(&args, |command| {
+        command.current_dir(Path::new(&socket).parent().unwrap());
+        command.envs(own_endpoint.map(|endpoint| ("CSI_ENDPOINT", endpoint)))
+    });
+    process.wait()
+}
+
+#[test]
+fn verify_does_not_blame_manifests_for_the_relative_endpoint_in_its_own_environment() {
+    let env = json!([{"name": "CSI_ENDPOINT", "value": "unix:///csi/csi.sock"}]);
+    for container in [
+        json!({"image": "csi-provisioner:0.1.2", "args": ["--timeout=30s"]}),
+        json!({"image": "csi-identity:0.1.2", "args": ["agent", "--register"], "env": env}),
+    ] {
+        verify_container(&container, Some("csi.sock")).assert_exit(0, &["passed"]);
+    }
+}
+
+#[test]
+fn verify_reports_an_invalid_endpoint_in_the_variable_of_an_agent() {
+    for value in ["unix://csi/csi.sock", "csi.sock"] {
+        let env = json!([{"name": "CSI_ENDPOINT", "value": value}]);
+        let args = ["agent", "--register"];
+        let container = json!({"image": "csi-identity:0.1.2", "args": args, "env": env});
+        verify_container(&container, None).assert_exit(1, &["rejects CSI_ENDPOINT", value]);
+    }
+}
+
+#[test]
+fn verify_accepts_an_endpoint_variable_that_is_hidden_or_that_the_container_does_not_use() {
+    let from_config_map = json!({"configMapKeyRef": {"name": "driver", "key": "endpoint"}});
+    let invalid = json!([{"name": "CSI_ENDPOINT", "value": "unix://csi/csi.sock"}]);
+    for mut container in [
+        json!({"env": [{"name": "CSI_ENDPOINT", "valueFrom": from_config_map}]}),
+        json!({"env": [{"name": "CSI_ENDPOINT", "value": "${ENDPOINT}"}]}),
+        json!({"envFrom": [{"configMapRef": {"name": "driver"}}]}),
+        json!({"env": invalid, "args": ["agent", "--register", "-e", "/csi/csi.sock"]}),
+        json!({"env": invalid, "envFrom": [{}], "args": ["agent", "--register", "-e", "$(PATH)"]}),
+        json!({"env": invalid, "image": "csi-provisioner:0.1.2", "args": []}),
+    ] {
+        let fields = container.as_object_mut().unwrap();
+        fields.entry("image").or_insert(json!("csi-identity:0.1.2"));
+        fields.entry("args").or_insert(json!(["agent", "--register"]));
+        verify_container(&container, None).assert_exit(0, &["passed"]);
     }
 }
 

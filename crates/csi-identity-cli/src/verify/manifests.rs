@@ -50,7 +50,7 @@ pub(super) fn validate_agent_arguments(
     arguments: &[String],
     has_all_arguments: bool,
 ) -> Result<(), String> {
-    thread_local!(static PARSER: RefCell<clap::Command> = RefCell::new(Cli::command()));
+    thread_local!(static PARSER: RefCell<clap::Command> = RefCell::new(parser_without_variables()));
     let line = ["csi-identity"].into_iter().chain(arguments.iter().map(String::as_str));
     let matches = PARSER.with_borrow_mut(|parser| parser.try_get_matches_from_mut(line));
     match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
@@ -65,4 +65,10 @@ pub(super) fn validate_agent_arguments(
         }
         _ => Ok(()),
     }
+}
+
+/// Returns the parser of this binary, but with an agent that ignores environment variables, because
+/// the variables of this process say nothing about a container.
+fn parser_without_variables() -> clap::Command {
+    Cli::command().mut_subcommand("agent", |agent| agent.mut_args(|flag| flag.env(None)))
 }

@@ -4,10 +4,11 @@ use super::{BREAKS, ManifestCheck};
 use crate::verify::Severity::Advice;
 use crate::verify::manifests::findings::{FindingCase, RuleFindings};
 use crate::verify::rules::checks;
+use csi_identity::Endpoint;
 use csi_manifests::command_line::{HIDDEN, Setting};
 use csi_manifests::image::parse_version;
 use csi_manifests::installation::ArgumentValidator;
-use csi_manifests::objects::text;
+use csi_manifests::objects::{entries, text};
 use csi_manifests::recognition::{Implementation, Job, Sidecar};
 use csi_manifests::sidecars::go::{self, Argument};
 use csi_manifests::sidecars::{Flag, Translation};
@@ -156,7 +157,9 @@ fn check_csi_identity_arguments(
         let validate = |argument: &str| parse(&["agent".to_owned(), argument.to_owned()], false);
         Translation::new(sidecar.jobs[0], &shown, &|_| None, &validate).map(drop)
     };
-    let Err(mut reason) = result else { return findings.pass() };
+    let Err(mut reason) = result else {
+        return check_endpoint_variable(case, container, sidecar, findings);
+    };
     // The text after the name of a malformed flag may be a password, so it is removed.
     for flag in &sidecar.flags.values {
         let word = go::leading_flag_name(&flag.name);
@@ -169,6 +172,29 @@ fn check_csi_identity_arguments(
         .clone()
         .located_at_key(container.argument_with_flag(rejected_flag.unwrap_or_default()));
     findings.fail(case, format!("{} rejects its arguments: {reason}", container.name));
+}
+
+/// Reports an invalid `CSI_ENDPOINT`, if the container is an agent that takes its endpoint from that
+/// variable, and the manifests show the value.
+fn check_endpoint_variable(
+    case: &FindingCase,
+    container: &Container<'_>,
+    sidecar: &Sidecar,
+    findings: &mut RuleFindings,
+) {
+    if sidecar.origin == Implementation::Agent
+        && let Some(address) = container.socket_address(sidecar)
+        && container.variable("CSI_ENDPOINT") == Setting::Given(&address)
+        && !has_hidden_part(&address)
+        && let Err(error) = address.parse::<Endpoint>()
+    {
+        let mut variables = entries(&container.spec["env"]).iter();
+        let variable = variables.rfind(|variable| variable["name"] == "CSI_ENDPOINT");
+        let case = case.clone().located_at(variable.unwrap_or_default());
+        findings.fail(case, format!("{} rejects CSI_ENDPOINT: {error}", container.name));
+    } else {
+        findings.pass();
+    }
 }
 
 /// Checks the flags and feature gates of an upstream sidecar against the table of known flags.
