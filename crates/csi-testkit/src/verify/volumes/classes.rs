@@ -113,7 +113,7 @@ impl Classes {
     /// Returns the text with each secret replaced by `***`. This also finds secrets that are
     /// encoded as JSON, as base64 or for a URL.
     pub fn hide_secrets(&self, text: &str) -> String {
-        redaction::hide(text, self.secret_entries())
+        redaction::hide(text, self.entries_to_hide())
     }
 
     /// Keeps the secrets out of a driver's log file.
@@ -124,7 +124,7 @@ impl Classes {
     #[doc(hidden)]
     pub fn hide_secrets_in(&self, log: &DriverLog) -> io::Result<()> {
         let secrets: Vec<_> =
-            self.secret_entries().map(|(key, value)| (key.clone(), value.clone())).collect();
+            self.entries_to_hide().map(|(key, value)| (key.clone(), value.clone())).collect();
         if secrets.is_empty() {
             return Ok(());
         }
@@ -142,14 +142,15 @@ impl Classes {
 
     /// Returns the key and the value of each secret.
     fn secret_entries(&self) -> impl Iterator<Item = (&String, &String)> {
-        let maps = self
-            .secrets
-            .iter()
-            .flat_map(|secret| &secret.values)
-            .chain(self.secrets_by_rpc.values());
-        // A file of secrets may have been given as parameters by mistake.
+        let maps = self.secrets.iter().flat_map(|secret| &secret.values);
+        maps.chain(self.secrets_by_rpc.values()).flatten()
+    }
+
+    /// Returns the key and the value of each secret, and of each parameter that looks like a secret,
+    /// because a file of secrets may have been given as parameters by mistake.
+    fn entries_to_hide(&self) -> impl Iterator<Item = (&String, &String)> {
         let parameters = self.parameters.iter().chain(&self.snapshot_parameters).flatten();
-        maps.flatten().chain(parameters.filter(|(key, _)| redaction::is_credential(key)))
+        self.secret_entries().chain(parameters.filter(|(key, _)| redaction::is_credential(key)))
     }
 
     /// Detects the format of a file, and adds its content. `purpose` says what plain keys and

@@ -55,12 +55,18 @@ pub(super) fn telltales<'a>(
     secrets: impl Iterator<Item = (&'a String, &'a String)>,
     is_public: impl Fn(&str) -> bool,
 ) -> Vec<(String, String)> {
-    let (passwords, others): (Vec<_>, Vec<_>) = secrets
-        .flat_map(|(key, value)| inner_entries(value).chain([(key.as_str(), value.trim())]))
-        .partition(|(key, _)| is_surely_confidential(key));
-    let is_other = |value: &str| others.iter().any(|(_, other)| *other == value);
-    passwords
-        .into_iter()
+    let own_entries = Vec::from_iter(secrets.map(|(key, value)| (key.as_str(), value.trim())));
+    let file_entries =
+        Vec::from_iter(own_entries.iter().flat_map(|(_, value)| inner_entries(value)));
+    let is_other = |value: &str| {
+        let mut entries = own_entries.iter().chain(&file_entries);
+        entries.any(|(key, other)| *other == value && !is_confidential_in_secret(key))
+    };
+    let own_passwords = own_entries.iter().filter(|(key, _)| is_confidential_in_secret(key));
+    let file_passwords = file_entries.iter().filter(|(key, _)| is_confidential_in_file(key));
+    own_passwords
+        .chain(file_passwords)
+        .copied()
         .filter(|(_, value)| is_distinctive(value) && !is_path(value))
         .filter(|(_, value)| !is_other(value) && !is_public(value))
         .flat_map(|(key, value)| encodings(value).map(|encoded| (key.to_owned(), encoded)))
@@ -92,17 +98,32 @@ fn inner_entries(text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Whether a key names a password or token itself, and not its ID, file or owner.
+/// Whether a Secret's own key names a password, key or token itself, and not its ID, file or owner.
+fn is_confidential_in_secret(key: &str) -> bool {
+    let name = normalize_key(key);
+    let is_id = ends_with_any(&name, &["accesskey", "publickey"]) && !name.contains("secret");
+    is_confidential_in_file(key) || (ends_with_any(&name, &["key", "secret"]) && !is_id)
+}
+
+/// Whether a key inside a file names a password or token itself, and not its ID, file or owner.
 ///
-/// The last word `key` or `secret` proves nothing, as `labelKey` and `tlsSecret` show, so only
-/// well-known names with these words count.
-fn is_surely_confidential(key: &str) -> bool {
-    let key = key.to_lowercase().replace(['_', '-', '.'], "");
-    let ends_with = |words: &[&str]| words.iter().any(|word| key.ends_with(word));
-    (ends_with(&["password", "passwd", "pwd", "pass", "passphrase", "token"])
-        && !ends_with(&["bypass"]))
-        || ends_with(&["apikey", "secretaccesskey", "accountkey", "chapsecret"])
-        || ["secretkey", "clientsecret", "adminkey", "userkey"].contains(&key.as_str())
+/// A file also has settings, so the last word `key` or `secret` proves nothing, as `labelKey` and
+/// `tlsSecret` show. Only well-known names with these words count.
+fn is_confidential_in_file(key: &str) -> bool {
+    let name = normalize_key(key);
+    (ends_with_any(&name, &["password", "passwd", "pwd", "pass", "passphrase", "token"])
+        && !name.ends_with("bypass"))
+        || ends_with_any(&name, &["apikey", "secretaccesskey", "accountkey", "chapsecret"])
+        || ["secretkey", "clientsecret", "adminkey", "userkey"].contains(&name.as_str())
+}
+
+/// Returns a key in lower case, without the separators between its words.
+fn normalize_key(key: &str) -> String {
+    key.to_lowercase().replace(['_', '-', '.'], "")
+}
+
+fn ends_with_any(name: &str, words: &[&str]) -> bool {
+    words.iter().any(|word| name.ends_with(word))
 }
 
 /// Whether a value is a path in a directory, such as the path of a token file.

@@ -219,6 +219,41 @@ fn only_distinctive_passwords_prove_a_leak_and_they_are_also_found_inside_a_file
     assert_eq!(classes.hide_secrets(&found.join(" ")), "*** *** *** ***");
 }
 
+/// Returns whether a log with `value` proves that the driver has exposed one of these secrets.
+fn proves_leak(secrets: &Value, value: &str) -> bool {
+    let mut classes = Classes::default();
+    classes.read(&secrets.to_string()).unwrap();
+    classes.telltale_secrets(&StringMap::new()).iter().any(|(_, secret)| secret == value)
+}
+
+#[test]
+fn a_secrets_own_key_that_ends_in_key_or_secret_proves_a_leak() {
+    for key in ["luksKey", "akSecret", "msisecret", "chapInitiatorSecret", "encryption_key", "key"]
+    {
+        assert!(proves_leak(&json!({key: "tr0ub4dor-3"}), "tr0ub4dor-3"), "{key}");
+    }
+    let also_in_file = json!({"userKey": "tr0ub4dor-3", "keyring": "[admin]\nkey = tr0ub4dor-3"});
+    assert!(proves_leak(&also_in_file, "tr0ub4dor-3"));
+}
+
+#[test]
+fn a_setting_in_a_file_a_path_the_id_of_a_key_and_a_parameter_prove_no_leak() {
+    for (secrets, value) in [
+        (json!({"config.yaml": "labelKey: topology.acme.io/zone"}), "topology.acme.io/zone"),
+        (json!({"config.yaml": "tlsSecret: array-tls-2027"}), "array-tls-2027"),
+        (json!({"clientKey": "/etc/array/client.key"}), "/etc/array/client.key"),
+        (json!({"accessKey": "AKIA-public-5"}), "AKIA-public-5"),
+        (json!({"AWS_ACCESS_KEY_ID": "AKIA-public-5"}), "AKIA-public-5"),
+        (json!({"sshPublicKey": "ssh-ed25519-1"}), "ssh-ed25519-1"),
+        (json!({"cacheBypass": "large-files-2"}), "large-files-2"),
+    ] {
+        assert!(!proves_leak(&secrets, value), "{secrets}");
+    }
+    let mut classes = Classes::default();
+    classes.read_snapshot_parameters("tagKey: backup-2027").unwrap();
+    assert_eq!(classes.telltale_secrets(&StringMap::new()), []);
+}
+
 #[test]
 fn reading_an_invalid_storage_class_file_or_secrets_file_fails_with_an_error_that_names_the_mistake()
  {
