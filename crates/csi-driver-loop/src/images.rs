@@ -630,11 +630,16 @@ impl ImageEntry {
     /// device: `Idle` with its size and modification time, or `Incomplete` if the image is damaged
     /// or truncated.
     pub(crate) fn detached_state(&self) -> ImageState {
-        let Some(metadata) = &self.metadata else { return ImageState::Incomplete };
-        if metadata.min_size.is_some_and(|min_size| self.size < min_size) {
+        if self.metadata.is_none() || self.is_truncated() {
             return ImageState::Incomplete;
         }
         ImageState::Idle(self.size, self.modified.seconds)
+    }
+
+    /// Returns whether the image file is shorter than the size in its metadata file.
+    pub(crate) fn is_truncated(&self) -> bool {
+        let min_size = self.metadata.as_ref().and_then(|metadata| metadata.min_size);
+        min_size.is_some_and(|min_size| self.size < min_size)
     }
 }
 

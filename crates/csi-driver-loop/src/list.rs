@@ -80,6 +80,8 @@ struct ImageRow {
     in_use: Option<bool>,
     /// Whether the image's metadata file is missing or unreadable.
     damaged: bool,
+    /// Whether the image is shorter than the size in its metadata file.
+    truncated: bool,
     /// The filesystem in the image, or `None` for a raw block volume or a damaged image.
     fs: Option<FsType>,
     thin: bool,
@@ -404,6 +406,7 @@ fn read_rows(
         let Some(entry) = images.entry_or_placeholder(&name) else { continue };
         let path = images.image_path(&entry.name);
         let damaged = entry.metadata.is_none();
+        let truncated = entry.is_truncated();
         let metadata = entry.metadata.unwrap_or_default();
         let created = metadata.created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         rows.push(ImageRow {
@@ -415,6 +418,7 @@ fn read_rows(
             allocated: entry.allocated,
             in_use: devices.find_by_image(&path).ok().map(|attachment| attachment.is_some()),
             damaged,
+            truncated,
             fs: metadata.fs,
             thin: metadata.thin,
             single_pod: metadata.single_pod,

@@ -627,6 +627,25 @@ async fn metrics_and_the_list_command_show_each_volume_with_its_pvc() {
 }
 
 #[tokio::test]
+async fn the_list_command_marks_only_an_image_that_is_shorter_than_its_metadata_says() {
+    let mut pools = MultiPoolNode::start(CREATE_POOL_DIRS, &TWO_POOLS).await;
+    for name in ["complete", "cut-off", "expanded", "old-format"] {
+        pools.create(name, "fast").await.unwrap();
+    }
+    pools.sh(r#"cd a/volumes; truncate --size=4096 cut-off.img old-format.img
+        truncate --size=+1M expanded.img; echo '{"fs": null}' >old-format.json"#);
+
+    let mut list = command(env!("CARGO_BIN_EXE_csi-driver-loop"));
+    list.args(["list", "--output=json", "--endpoint", &pools.node.endpoint().to_string()]);
+    let output = list.args(["--kubeconfig", &pools.node.path("none")]).output().unwrap();
+    let listing: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let images = listing["images"].as_array().unwrap();
+    assert!(images.iter().all(|image| image["damaged"] == false), "{listing}");
+    let truncated = Vec::from_iter(images.iter().map(|image| image["truncated"] == true));
+    assert_eq!(truncated, [false, true, false, false], "{listing}");
+}
+
+#[tokio::test]
 #[ignore = "needs root"]
 async fn a_thick_volume_reserves_its_size_again_only_if_overwriting_it_needs_new_blocks() {
     const SIZE: i64 = 64 * MIB;

@@ -77,6 +77,9 @@ pub(super) struct ListedImage {
     pub(super) kind: String,
     pub(super) size: u64,
     pub(super) damaged: bool,
+    /// Whether the image is shorter than the size in its metadata file.
+    #[serde(default)]
+    pub(super) truncated: bool,
     /// The filesystem in the image, or `None` for a raw block volume.
     pub(super) fs: Option<String>,
     pub(super) thin: bool,

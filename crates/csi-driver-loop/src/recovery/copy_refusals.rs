@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster_state::{ClusterState, DriverPod, LocatedImage, NodeDriver};
+use super::cluster_state::{ClusterState, DriverPod, ListedImage, LocatedImage, NodeDriver};
 use super::object::{ApiObject, ObjectKind, image_name};
 use crate::disk_check::moved_copy::AbsentImage;
 use crate::images::SizeAndTime;
@@ -48,7 +48,7 @@ impl<'a> Refusals<'a> {
         refusals
     }
 
-    /// Fails if the pool of this copy is refused.
+    /// Fails if the pool of this copy is refused, or if the copy itself is truncated.
     pub(super) fn check(&self, copy: LocatedImage<'_>) -> Result<(), String> {
         let location = copy.describe_location();
         if let Some(reasons) = self.doubtful.get(&pool_key(copy)) {
@@ -59,10 +59,13 @@ impl<'a> Refusals<'a> {
                 return Err(format!("{location} has a doubtful copy of {other}: {reason}"));
             }
         }
-        match self.incomplete.get(&pool_key(copy)) {
-            Some(missing) => Err(format!("{location} lacks {missing}")),
-            None => Ok(()),
+        if let Some(missing) = self.incomplete.get(&pool_key(copy)) {
+            return Err(format!("{location} lacks {missing}"));
         }
+        if copy.image.truncated {
+            return Err(format!("{location} lacks {}", describe_missing_part(copy.image)));
+        }
+        Ok(())
     }
 
     fn add_doubtful(
@@ -83,8 +86,8 @@ impl<'a> Refusals<'a> {
         }
     }
 
-    /// Refuses each pool that has copies from a disk, if no node has both files of another image of
-    /// that disk.
+    /// Refuses each pool that has copies from a disk, if no node has both complete files of another
+    /// image of that disk.
     ///
     /// It ignores images that are not in `objects`, because a volume that an earlier run has moved
     /// may have been deleted since.
@@ -100,8 +103,9 @@ impl<'a> Refusals<'a> {
             let Some(origin) = Origin::find(object, old_driver) else { continue };
             let name = image_name(object.handle());
             let copies = images.get(name).map_or(&[][..], Vec::as_slice);
-            if copies.iter().all(|copy| copy.image.damaged) {
-                missing_by_disk.entry(origin.disk()).or_default().push((name, !copies.is_empty()));
+            if copies.iter().all(|copy| copy.image.damaged || copy.image.truncated) {
+                let partial_copy = copies.first().map(|copy| copy.image);
+                missing_by_disk.entry(origin.disk()).or_default().push((name, partial_copy));
             }
             copied.extend(copies.iter().map(|copy| (origin, *copy)));
         }
@@ -110,8 +114,10 @@ impl<'a> Refusals<'a> {
             let is_own_disk = matches!(origin, Origin::Recorded(_, original)
                 if original.is_own_disk(copy.image.arrived_with.as_ref()));
             if !is_own_disk && let Some(missing) = missing_by_disk.get(&origin.disk()) {
-                let (name, has_image_file) = missing[0];
-                let describe = || origin.describe_missing(name, has_image_file, missing.len());
+                let describe = || match missing[0] {
+                    (_, Some(partial_copy)) => describe_missing_part(partial_copy),
+                    (name, None) => origin.describe_missing(name, missing.len()),
+                };
                 self.incomplete.entry(pool_key(copy)).or_insert_with(describe);
             }
         }
@@ -138,15 +144,9 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Says what a pool lacks of the image `name`, and how the user can go on. `count` is the number
-    /// of missing images of this disk, all of which the advice for a lost image gives up.
-    fn describe_missing(self, name: &str, has_image_file: bool, count: usize) -> String {
-        if has_image_file {
-            return format!(
-                "a readable {name}.json; copy that file and {name}.img, which may be cut off, with `rsync -a`, \
-                 or repair that file if it is lost"
-            );
-        }
+    /// Says that a pool lacks the image `name`, and how the user can go on. `count` is the number of
+    /// missing images of this disk, all of which the advice for a lost image gives up.
+    fn describe_missing(self, name: &str, count: usize) -> String {
         let way_on = match self {
             Self::Recorded(pod, original) => advice_to_accept(pod, original),
             Self::DeletedNode { node, .. } => format!(
@@ -162,6 +162,21 @@ impl<'a> Origin<'a> {
             "{count} images, such as {name}; copy their {files}; only if all {count} are lost, {way_on}"
         )
     }
+}
+
+/// Says what a pool lacks of a damaged or truncated image, and how the user can go on.
+fn describe_missing_part(image: &ListedImage) -> String {
+    let name = image_name(&image.id);
+    if image.truncated {
+        return format!(
+            "the end of {name}.img; copy that file again with `rsync -a`; if its original is lost, \
+             restore a backup or remove the image, as docs/guides/loop-disks.md shows"
+        );
+    }
+    format!(
+        "a readable {name}.json; copy that file and {name}.img, which may be cut off, with `rsync -a`; \
+         if the .json file is lost, repair it as docs/guides/loop-troubleshooting.md#repair-a-volume shows"
+    )
 }
 
 fn pool_key(copy: LocatedImage<'_>) -> PoolKey<'_> {

@@ -59,8 +59,16 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
                 let advice =
                     format!("if it is lost, delete the ConfigMap with the label {MOVE_LABEL}");
                 plan.skip(object.key(), format!("its move was interrupted, and {text}; {advice}"));
-            } else {
+            } else if object.handle().is_empty() {
+                // An unfinished snapshot has never had an image, so no copy can bring one.
                 plan.notes.push(text);
+            } else {
+                let reason = format!(
+                    "no node has its image; complete the copy into a pool before you start any pod, \
+                     because a later copy can overwrite the moved volumes; if its disk is lost, run \
+                     `csi-driver-loop delete-lost-volumes --node {from}`"
+                );
+                plan.skip(subject, reason);
             }
             continue;
         };
@@ -282,6 +290,7 @@ mod tests {
     use crate::recovery::test_cluster::{
         StateEdit, check_interruptions, cluster_with_nodes, plan_lines,
     };
+    use crate::recovery::{delete_lost_volumes, recover_volumes};
 
     const MOVE_LINE: &str = "move PVC default/data to pool default of node-2";
     const FORGET_LINE: &str = "make node-1 forget the disk fast-1, which has moved";
@@ -578,6 +587,32 @@ mod tests {
             cluster.add_bound_pvc("node-1/pvc-3", "cache");
             cluster.add_image("node-1/pvc-3", "default/cache");
         };
+        let moved_and_deleted: StateEdit = |cluster| record_image(cluster, "node-1/fast-1/pvc-2");
+        let unfinished_snapshot: StateEdit = |cluster| {
+            cluster.add_snapshot("node-1/fast-1/snapshot-1", "monday");
+            let content = cluster.edit(ObjectKind::SnapshotContent, "snapcontent-1");
+            content["status"] = json!({});
+            content["spec"]["source"]["volumeHandle"] = "node-1/fast-1/pvc-1".into();
+        };
+        let cases: [&[StateEdit]; 4] = [
+            &[FILE_COPY, SECOND_VOLUME, SECOND_COPY, other_pool],
+            &[other_pool],
+            &[FILE_COPY, moved_and_deleted],
+            &[FILE_COPY, unfinished_snapshot, NODE_DELETED],
+        ];
+        for edits in cases {
+            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
+            assert!(plan.skipped.is_empty() && plan.changes[0].summary == MOVE_LINE, "{plan}");
+        }
+    }
+
+    const DISK_FORGOTTEN: StateEdit = |cluster| {
+        cluster.drivers[0].listing.absent_images = Some(Vec::new());
+        cluster.drivers[0].listing.missing_disks.clear();
+    };
+
+    /// Returns plans in which no node has the image of one object, each with that object's name.
+    fn plans_with_absent_image() -> [(Plan, &'static str); 5] {
         let other_missing_disk: StateEdit = |cluster| {
             cluster.add_bound_pvc("node-1/slow-1/pvc-3", "cache");
             cluster.add_missing_disk("node-1", "slow-1", Some(&["node-1/slow-1/pvc-3"]));
@@ -586,33 +621,82 @@ mod tests {
             image.generation = None;
             cluster.drivers[0].listing.absent_images.as_mut().unwrap().push(image);
         };
-        let disk_forgotten: StateEdit = |cluster| {
-            cluster.drivers[0].listing.absent_images = Some(Vec::new());
-            cluster.drivers[0].listing.missing_disks.clear();
-        };
-        let moved_and_deleted: StateEdit = |cluster| record_image(cluster, "node-1/fast-1/pvc-2");
-        let unfinished_snapshot: StateEdit = |cluster| {
-            cluster.add_snapshot("node-1/fast-1/snapshot-1", "monday");
-            let content = cluster.edit(ObjectKind::SnapshotContent, "snapcontent-1");
-            content["status"] = json!({});
-            content["spec"]["source"]["volumeHandle"] = "node-1/fast-1/pvc-1".into();
-        };
-        let cases: [&[StateEdit]; 9] = [
-            &[FILE_COPY, SECOND_VOLUME, SECOND_COPY, other_pool],
-            &[other_pool],
-            &[FILE_COPY, other_missing_disk],
-            &[FILE_COPY, other_missing_disk, NODE_DELETED],
-            &[FILE_COPY, other_pool, NODE_DELETED],
-            // The disk itself has arrived, so there is no copy to complete.
-            &[SECOND_VOLUME],
-            &[FILE_COPY, SECOND_VOLUME, disk_forgotten],
-            &[FILE_COPY, moved_and_deleted],
-            &[FILE_COPY, unfinished_snapshot, NODE_DELETED],
+        let snapshot: StateEdit = |cluster| cluster.add_snapshot("node-1/snapshot-1", "monday");
+        let cases: [(&[StateEdit], &str); 5] = [
+            (&[FILE_COPY, other_missing_disk], "PVC default/cache"),
+            (&[FILE_COPY, other_missing_disk, NODE_DELETED], "PVC default/cache"),
+            (&[FILE_COPY, snapshot, NODE_DELETED], "VolumeSnapshot default/monday"),
+            // The disk itself has arrived, so it is no incomplete copy.
+            (&[SECOND_VOLUME], "PVC default/logs"),
+            (&[FILE_COPY, SECOND_VOLUME, DISK_FORGOTTEN], "PVC default/logs"),
         ];
-        for edits in cases {
-            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
-            assert!(plan.skipped.is_empty() && plan.changes[0].summary == MOVE_LINE, "{plan}");
+        cases.map(|(edits, subject)| (plan_from_node_1(&cluster_after(edits)).unwrap(), subject))
+    }
+
+    #[test]
+    fn an_image_that_is_on_no_node_does_not_stop_the_volumes_of_other_disks() {
+        for (plan, _) in plans_with_absent_image() {
+            assert_eq!(plan.changes[0].summary, MOVE_LINE, "{plan}");
         }
+    }
+
+    #[test]
+    fn a_volume_or_snapshot_whose_image_is_on_no_node_is_skipped() {
+        for (plan, subject) in plans_with_absent_image() {
+            let [skipped] = &plan.skipped[..] else { panic!("{plan}") };
+            let texts = [subject, "before you start", "delete-lost-volumes --node node-1`"];
+            assert!(texts.iter().all(|text| skipped.contains(text)), "{plan}");
+        }
+    }
+
+    #[test]
+    fn a_copy_to_a_directory_that_is_no_pool_is_an_error() {
+        let no_copy: StateEdit = |cluster| cluster.drivers[1].listing.images.clear();
+        let plan = plan_from_node_1(&cluster_after(&[no_copy])).unwrap();
+        assert!(plan.changes.is_empty() && plan.skipped.len() == 1, "{plan}");
+    }
+
+    const CUT_OFF_COPY: StateEdit = |cluster| {
+        let image = json!({
+            "id": "node-2/fast-1/pvc-2", "pool": "default", "kind": "volume", "size": 4096,
+            "damaged": false, "truncated": true, "thin": false, "modified": 100,
+        });
+        cluster.drivers[1].listing.images.push(serde_json::from_value(image).unwrap());
+    };
+
+    #[test]
+    fn no_volume_of_a_deleted_node_moves_to_a_copy_whose_last_image_is_cut_off() {
+        let cluster = cluster_after(&[SECOND_VOLUME, CUT_OFF_COPY, NODE_DELETED]);
+        let plan = plan_from_node_1(&cluster).unwrap();
+        assert!(plan.changes.is_empty() && plan.skipped.len() == 2, "{plan}");
+        let expected = "PVC default/data: pool default of node-2 lacks the end of pvc-2.img";
+        assert!(plan.skipped[0].starts_with(expected), "{plan}");
+    }
+
+    #[test]
+    fn an_image_that_is_cut_off_does_not_move_even_if_the_copy_was_accepted() {
+        let cluster = cluster_after(&[FILE_COPY, SECOND_VOLUME, CUT_OFF_COPY, DISK_FORGOTTEN]);
+        let lines = plan_lines(plan_from_node_1(&cluster));
+        let expected = "skip PVC default/logs: pool default of node-2 lacks the end of pvc-2.img";
+        assert!(lines[0] == MOVE_LINE && lines[1].starts_with(expected), "{lines:?}");
+    }
+
+    #[test]
+    fn delete_lost_volumes_command_keeps_an_image_that_is_cut_off() {
+        let cluster = cluster_after(&[SECOND_VOLUME, CUT_OFF_COPY, NODE_DELETED]);
+        let plan = delete_lost_volumes::plan(&cluster, "node-1", &[]).unwrap();
+        assert!(plan.changes.is_empty() && plan.skipped.len() == 2, "{plan}");
+    }
+
+    #[test]
+    fn recover_volumes_command_recovers_an_image_that_is_cut_off() {
+        let mut cluster = cluster_with_nodes(&["node-1", "node-2"]);
+        CUT_OFF_COPY(&mut cluster);
+        copy(&mut cluster).created_for = Some("default/logs".into());
+        let class = json!({"metadata": {"name": "loop"}, "provisioner": cluster.driver});
+        cluster.add(ObjectKind::StorageClass, class);
+        let plan = recover_volumes::plan(&cluster, &[], &[]).unwrap();
+        assert!(plan.changes.len() == 1 && plan.skipped.is_empty(), "{plan}");
     }
 
     #[test]

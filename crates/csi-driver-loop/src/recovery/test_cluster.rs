@@ -144,6 +144,7 @@ impl ClusterState {
             kind: if id.contains("snapshot") { "snapshot" } else { "volume" }.into(),
             size: 16 << 20,
             damaged: false,
+            truncated: false,
             fs: Some("ext4".into()),
             thin: false,
             single_pod: false,
