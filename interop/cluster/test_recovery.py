@@ -188,8 +188,9 @@ def test_a_disk_moves_and_its_node_is_gone_for_good():
     for request in ("delete --raw", '"finalizers":null', "create --filename", "managed-by"):
         run(move, kill_after=request, code=-signal.SIGKILL)
         assert (name in kubectl("get pv")) == ("finalizers" not in request)
-    run(move)
-    assert "nothing to change" in run(move) and "move" not in kubectl("get configmap --namespace kube-system")
+    # The images of the default pool are lost with the node.
+    assert "skip PVC default/lost: no node has its image" in run(move, code=1)
+    assert "nothing to change" in run(move, code=1) and "move" not in kubectl("get configmap --namespace kube-system")
     assert moved["spec"] in [it.get("spec") for it in backups()]
     wait_on(THIRD.name, "original")
     check("original", tuesday)
@@ -210,6 +211,7 @@ def test_a_disk_moves_and_its_node_is_gone_for_good():
     assert lost not in kubectl("get pv") and "deletionTimestamp" not in get("lost")["metadata"]
     until("the snapshot is gone", lambda: [it["metadata"]["name"] for it in api(SNAPSHOTS)["items"]] == ["monday"])
     assert get("bystander")["status"]["phase"] == "Bound"
+    assert "nothing to change" in run(move)
 
     kept = get("restored")["spec"]["volumeName"]
     kubectl(f"patch pv {kept} --patch " + """'{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}'""")
@@ -406,6 +408,42 @@ def test_no_volume_moves_to_a_copy_that_was_cut_off_between_two_images():
     kubectl(confirm)
     run(move)
     assert not missing_disks(SECOND.name)
+    kubectl("scale statefulset data logs --replicas=1")
+    wait_on(THIRD.name, *names)
+    for name, checksum in written.items():
+        check(name, checksum)
+
+
+def test_no_volume_of_a_deleted_node_moves_to_a_copy_whose_last_image_is_cut_off():
+    add_pools()
+    join()
+    disk = Disk("real").mount(SECOND.name, "fast")
+    wait_for_room("fast", SECOND.name)
+    names = ["data", "logs"]
+    for name in names:
+        create(name, SECOND.name, "fast")
+    wait_on(SECOND.name, *names)
+    written = {name: write(name) for name in names}
+    kubectl("scale statefulset data logs --replicas=0")
+    until("the volumes are unstaged", lambda: " yes " not in list_images(SECOND.name))
+    disk.shell(f"tar --sparse -cf {WORK}/pool.tar -C {disk.dir} .")
+    SECOND.cut_power()
+    SECOND.leave()
+
+    before = [volume_of(name) for name in names]
+    last = f"volumes/{before[-1]['metadata']['name']}.img"
+    copy, at = Disk("copy"), WORK / "copy"
+    move = f"move-volumes --from {SECOND.name} --yes"
+    assert "complete the copy" in run(move, code=1)
+    unpack = f"tar -xf {WORK}/pool.tar -C {at}; truncate --size=1M {at}/{last}"
+    shell(f"mount --mkdir -o loop {copy.image} {at}; {unpack}; umount {at}")
+    copy.mount(THIRD.name, "fast")
+    wait_for_room("fast", THIRD.name)
+    assert f"pool fast of {THIRD.name} lacks the end of" in run(move, code=1)
+    assert [volume_of(name) for name in names] == before
+
+    copy.shell(f"tar -xf {WORK}/pool.tar -C {copy.dir} ./{last}")
+    run(move)
     kubectl("scale statefulset data logs --replicas=1")
     wait_on(THIRD.name, *names)
     for name, checksum in written.items():

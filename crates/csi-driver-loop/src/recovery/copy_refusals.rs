@@ -48,7 +48,24 @@ impl<'a> Refusals<'a> {
         refusals
     }
 
-    /// Fails if the pool of this copy is refused, or if the copy itself is truncated.
+    /// Returns the copy to which a PV or snapshot can move. Fails if the pool of that copy is
+    /// refused, if the copy is incomplete, or if it is not the only copy.
+    pub(super) fn choose_target<'b>(
+        &self,
+        copies: &[LocatedImage<'b>],
+        driver: &str,
+    ) -> Result<LocatedImage<'b>, String> {
+        if let [copy] = copies {
+            self.check(*copy)?;
+            if copy.image.damaged || copy.image.truncated {
+                let missing = describe_missing_part(copy.image);
+                return Err(format!("{} lacks {missing}", copy.describe_location()));
+            }
+        }
+        LocatedImage::single_usable_copy(copies, driver)
+    }
+
+    /// Fails if the pool of this copy is refused.
     pub(super) fn check(&self, copy: LocatedImage<'_>) -> Result<(), String> {
         let location = copy.describe_location();
         if let Some(reasons) = self.doubtful.get(&pool_key(copy)) {
@@ -59,13 +76,10 @@ impl<'a> Refusals<'a> {
                 return Err(format!("{location} has a doubtful copy of {other}: {reason}"));
             }
         }
-        if let Some(missing) = self.incomplete.get(&pool_key(copy)) {
-            return Err(format!("{location} lacks {missing}"));
+        match self.incomplete.get(&pool_key(copy)) {
+            Some(missing) => Err(format!("{location} lacks {missing}")),
+            None => Ok(()),
         }
-        if copy.image.truncated {
-            return Err(format!("{location} lacks {}", describe_missing_part(copy.image)));
-        }
-        Ok(())
     }
 
     fn add_doubtful(

@@ -60,12 +60,13 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
                     format!("if it is lost, delete the ConfigMap with the label {MOVE_LABEL}");
                 plan.skip(object.key(), format!("its move was interrupted, and {text}; {advice}"));
             } else if object.handle().is_empty() {
-                // An unfinished snapshot has never had an image, so no copy can bring one.
+                // An unfinished snapshot may never have had an image.
                 plan.notes.push(text);
             } else {
                 let reason = format!(
-                    "no node has its image; complete the copy into a pool before you start any pod, \
-                     because a later copy can overwrite the moved volumes; if its disk is lost, run \
+                    "no node has its image; complete the copy before you start any pod, and copy only \
+                     the missing files into a pool, so that no moved volume is overwritten; if its \
+                     disk is lost, mount or copy the other disks of {from} first, and then run \
                      `csi-driver-loop delete-lost-volumes --node {from}`"
                 );
                 plan.skip(subject, reason);
@@ -75,13 +76,10 @@ pub(super) fn plan(cluster: &ClusterState, from: &str) -> anyhow::Result<Plan> {
         if copies.iter().all(|copy| copy.pod.node == from) && !is_deleted {
             continue;
         }
-        let target = LocatedImage::single_usable_copy(copies, &cluster.driver);
-        let change = target.and_then(|target| {
-            refusals.check(target)?;
-            match object.kind {
-                ObjectKind::Pv => move_volume(cluster, object, target),
-                _ => Ok(move_snapshot(object, target)),
-            }
+        let target = refusals.choose_target(copies, &cluster.driver);
+        let change = target.and_then(|target| match object.kind {
+            ObjectKind::Pv => move_volume(cluster, object, target),
+            _ => Ok(move_snapshot(object, target)),
         });
         match change {
             Ok(mut change) => {
@@ -385,7 +383,10 @@ mod tests {
                 |cluster| _ = cluster.add_image("node-3/fast-1/pvc-1", ""),
                 skip("its image is in pool default of node-2 and in"),
             ),
-            (|cluster| cluster.drivers[1].listing.images[0].damaged = true, skip("the .json file")),
+            (
+                |cluster| cluster.drivers[1].listing.images[0].damaged = true,
+                skip("pool default of node-2 lacks a readable pvc-1.json; copy that file and"),
+            ),
             (
                 |cluster| cluster.add_pod("app", "node-1", "data"),
                 skip("Pod default/app uses it on node-1"),
