@@ -57,8 +57,7 @@ pub(super) fn validate_agent_arguments(
         Ok(Cli { command: Command::Agent(agent), .. }) if has_all_arguments => {
             agent.controllers.resolve_mode().map(drop).map_err(|error| error.to_string())
         }
-        // A missing argument is no error, because an environment variable of the container can
-        // supply the value.
+        // A missing argument is no error, because the manifest may hide that argument.
         Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
             let text = error.to_string();
             Err(text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned())
@@ -68,7 +67,12 @@ pub(super) fn validate_agent_arguments(
 }
 
 /// Returns the parser of this binary, but with an agent that ignores environment variables, because
-/// the variables of this process say nothing about a container.
+/// the variables of this process say nothing about a container. The agent needs no `--endpoint`,
+/// because the container may have `CSI_ENDPOINT`.
 fn parser_without_variables() -> clap::Command {
-    Cli::command().mut_subcommand("agent", |agent| agent.mut_args(|flag| flag.env(None)))
+    Cli::command().mut_subcommand("agent", |agent| {
+        let agent =
+            agent.mut_arg("endpoint", |flag| flag.required(false).default_value("/csi.sock"));
+        agent.mut_args(|flag| flag.env(None))
+    })
 }

@@ -182,15 +182,22 @@ fn check_endpoint_variable(
     sidecar: &Sidecar,
     findings: &mut RuleFindings,
 ) {
+    let is_endpoint_flag = |argument: &String| {
+        ["-e", "--endpoint", "--csi-address"].iter().any(|flag| argument.starts_with(flag))
+    };
+    let mut variables = entries(&container.spec["env"]).iter();
+    let address = match container.variable("CSI_ENDPOINT") {
+        Setting::Given(address) => address,
+        Setting::Absent => "",
+        Setting::Hidden => HIDDEN,
+    };
     if sidecar.origin == Implementation::Agent
-        && let Some(address) = container.socket_address(sidecar)
-        && container.variable("CSI_ENDPOINT") == Setting::Given(&address)
-        && !has_hidden_part(&address)
+        && !container.arguments().iter().any(is_endpoint_flag)
+        && let Some(variable) = variables.rfind(|variable| variable["name"] == "CSI_ENDPOINT")
+        && !has_hidden_part(address)
         && let Err(error) = address.parse::<Endpoint>()
     {
-        let mut variables = entries(&container.spec["env"]).iter();
-        let variable = variables.rfind(|variable| variable["name"] == "CSI_ENDPOINT");
-        let case = case.clone().located_at(variable.unwrap_or_default());
+        let case = case.clone().located_at(variable);
         findings.fail(case, format!("{} rejects CSI_ENDPOINT: {error}", container.name));
     } else {
         findings.pass();
