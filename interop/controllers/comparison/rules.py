@@ -153,7 +153,7 @@ RULES = [
     Rule("A PVC is rejected before CreateVolume", is_start_of_rejected_provisioning),
     Rule("GetCapacity is called on a driver without topology", is_empty_topology),
     Rule("A driver without topology reports its capacity", is_capacity_without_topology),
-    Rule("A PV is replaced or force-deleted while its disk is attached", is_saved_volume_handle),
+    Rule("A PV is replaced while its disk is attached", is_saved_volume_handle),
 ]
 
 

@@ -2,7 +2,8 @@
 //!
 //! Some drivers omit capabilities while they start, or while their backend is down. An object that
 //! misses a capability therefore has a [`Doubt`], until the driver's [`Answers`] give the
-//! [`Evidence`] that the object needs. No answer counts while the gate is closed.
+//! [`Evidence`] that the object needs. No answer counts while the gate is closed. An attach raises
+//! no doubt, because a pod's start must not wait for a question.
 
 use std::sync::Arc;
 use std::time::Duration;
