@@ -19,7 +19,7 @@ commands := "interop/run interop/bench interop/controllers/compare interop/contr
 
 # The scripts, and the tests of the release script; pyright needs the packages of interop/requirements.txt
 scripts:
-    shellcheck deploy/helm-keep-mounts deploy/loop-disk deploy/loop-volume
+    shellcheck deploy/check-switch deploy/helm-keep-mounts deploy/loop-disk deploy/loop-volume
     ruff check --config interop/pyproject.toml {{tools}}
     ruff check interop {{commands}}
     pyright --project interop
