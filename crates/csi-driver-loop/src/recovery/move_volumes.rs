@@ -627,7 +627,7 @@ mod tests {
             (&[FILE_COPY, other_missing_disk], "PVC default/cache"),
             (&[FILE_COPY, other_missing_disk, NODE_DELETED], "PVC default/cache"),
             (&[FILE_COPY, snapshot, NODE_DELETED], "VolumeSnapshot default/monday"),
-            // The disk itself has arrived, so it is no incomplete copy.
+            // The original disk has moved, so the pool is not an incomplete copy.
             (&[SECOND_VOLUME], "PVC default/logs"),
             (&[FILE_COPY, SECOND_VOLUME, DISK_FORGOTTEN], "PVC default/logs"),
         ];

@@ -57,7 +57,7 @@ pub(super) fn validate_agent_arguments(
         Ok(Cli { command: Command::Agent(agent), .. }) if has_all_arguments => {
             agent.controllers.resolve_mode().map(drop).map_err(|error| error.to_string())
         }
-        // A missing argument is no error, because the manifest may hide that argument.
+        // A missing argument is not an error, because the manifest may not show that argument.
         Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
             let text = error.to_string();
             Err(text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned())
