@@ -164,7 +164,7 @@ impl<'a> Origin<'a> {
         let way_on = match self {
             Self::Recorded(pod, original) => advice_to_accept(pod, original),
             Self::DeletedNode { node, .. } => format!(
-                "mount the other disks of {node} that still work, and run \
+                "mount or copy the other disks of {node} that still work, and run \
                  `csi-driver-loop delete-lost-volumes --node {node}` first"
             ),
         };
@@ -188,8 +188,9 @@ fn describe_missing_part(image: &ListedImage) -> String {
         );
     }
     format!(
-        "a readable {name}.json; copy that file and {name}.img, which may be cut off, with `rsync -a`; \
-         if the .json file is lost, repair it as docs/guides/loop-troubleshooting.md#repair-a-volume shows"
+        "a readable {name}.json; if this pool is a copy, copy that file and {name}.img, which may be \
+         cut off, again from the original with `rsync -a`; otherwise, or if the original is lost, \
+         repair the .json file as docs/guides/loop-troubleshooting.md#repair-a-volume shows"
     )
 }
 

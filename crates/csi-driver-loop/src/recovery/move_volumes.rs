@@ -385,7 +385,7 @@ mod tests {
             ),
             (
                 |cluster| cluster.drivers[1].listing.images[0].damaged = true,
-                skip("pool default of node-2 lacks a readable pvc-1.json; copy that file and"),
+                skip("pool default of node-2 lacks a readable pvc-1.json"),
             ),
             (
                 |cluster| cluster.add_pod("app", "node-1", "data"),
@@ -560,6 +560,22 @@ mod tests {
                 "{plan}"
             );
             assert!(refusal.contains(missing) && refusal.contains(way_on), "{plan}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_asks_to_copy_the_other_disks_before_any_volume_is_deleted() {
+        let plan = plan_from_node_1(&cluster_after(&[SECOND_VOLUME, NODE_DELETED])).unwrap();
+        assert!(plan.skipped[0].contains("mount or copy the other disks of node-1"), "{plan}");
+    }
+
+    #[test]
+    fn the_advice_for_a_damaged_json_file_overwrites_the_image_only_in_a_copy() {
+        let damaged: StateEdit = |cluster| copy(cluster).damaged = true;
+        for edits in [&[damaged][..], &[damaged, NODE_DELETED]] {
+            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
+            let texts = ["if this pool is a copy, copy", "otherwise", "#repair-a-volume"];
+            assert!(texts.iter().all(|text| plan.skipped[0].contains(text)), "{plan}");
         }
     }
 
