@@ -108,7 +108,7 @@ fn verify_does_not_blame_manifests_for_the_relative_endpoint_in_its_own_environm
 fn verify_reports_an_invalid_endpoint_in_the_variable_of_an_agent() {
     for value in ["unix://csi/csi.sock", "csi.sock", ""] {
         let env = json!([{"name": "CSI_ENDPOINT", "value": value}]);
-        let args = ["agent", "--register"];
+        let args = ["agent", "--register", "-v"];
         let container = json!({"image": "csi-identity:0.1.2", "args": args, "env": env});
         verify_container(&container, None).assert_exit(1, &["rejects CSI_ENDPOINT", value]);
     }
@@ -132,6 +132,8 @@ fn verify_accepts_an_endpoint_variable_that_is_hidden_or_that_the_container_does
         json!({"envFrom": [{"configMapRef": {"name": "driver"}}]}),
         json!({"env": invalid, "args": ["agent", "--register", "-e", "/csi/csi.sock"]}),
         json!({"env": invalid, "args": ["agent", "--register", "-e/csi/csi.sock"]}),
+        json!({"env": invalid, "args": ["agent", "--register", "-vve", "/csi/csi.sock"]}),
+        json!({"env": invalid, "args": ["agent", "--register", "-qe/csi/csi.sock"]}),
         json!({"env": invalid, "envFrom": [{}], "args": ["agent", "--register", "-e", "$(PATH)"]}),
         json!({"env": invalid, "image": "csi-provisioner:0.1.2", "args": []}),
     ] {

@@ -183,7 +183,9 @@ fn check_endpoint_variable(
     findings: &mut RuleFindings,
 ) {
     let is_endpoint_flag = |argument: &String| {
-        ["-e", "--endpoint", "--csi-address"].iter().any(|flag| argument.starts_with(flag))
+        // `-v` and `-q` take no value, so `-e` can follow them in one argument.
+        let name = argument.strip_prefix('-').unwrap_or_default().trim_start_matches(['v', 'q']);
+        ["e", "-endpoint", "-csi-address"].iter().any(|flag| name.starts_with(flag))
     };
     let mut variables = entries(&container.spec["env"]).iter();
     let address = match container.variable("CSI_ENDPOINT") {
