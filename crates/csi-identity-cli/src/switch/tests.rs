@@ -9,6 +9,7 @@
 mod compatibility;
 mod kustomize;
 mod metrics;
+mod pull_policy;
 mod summary;
 
 use clap::Parser;
@@ -83,7 +84,8 @@ fn try_switch(input: &str, flags: &str) -> Result<SwitchOutput, String> {
 
 /// Like [`try_switch`], but for documents that are already read.
 fn switch_documents(documents: &mut Documents, flags: &str) -> Result<SwitchOutput, String> {
-    let line = format!("csi-identity switch --image={IMAGE} {flags}");
+    let image = if flags.contains("--image=") { String::new() } else { format!("--image={IMAGE}") };
+    let line = format!("csi-identity switch {image} {flags}");
     let cli = Cli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
     let Command::Switch(command) = cli.command else { unreachable!() };
     let summary = command.apply(documents).map_err(|error| format!("{error:#}"))?.join("\n");

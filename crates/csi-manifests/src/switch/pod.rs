@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::api_versions::check_api_versions;
 use super::platform::{architecture_warning, check_image_platform, unsupported_platform_reason};
-use super::replacement::{Replacement, ReplacementError};
+use super::replacement::{Replacement, ReplacementError, set_image};
 use super::summary::WorkloadNotes;
 use super::upstream_version::find_upstream_version;
 use super::{Format, Options};
@@ -144,10 +144,10 @@ impl<'a> PodSwitcher<'a> {
                     "--format=kustomize needs the manifests without its patches, but {name} is already switched"
                 ));
             }
-            let mut spec = container.spec.clone();
-            spec["image"] = image.as_str().into();
-            updated_containers.push(spec);
             notes.changes.push(format!("{name} is already switched, and uses {image}"));
+            let mut spec = container.spec.clone();
+            set_image(&mut spec, image, notes);
+            updated_containers.push(spec);
         }
         Ok(updated_containers)
     }

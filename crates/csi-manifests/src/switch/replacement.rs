@@ -74,7 +74,7 @@ impl<'a> Replacement<'a> {
         let mut command = vec![json!(format!("/{}", job.binary()))];
         command.extend(entries(&old_spec["command"]).iter().skip(1).cloned());
         spec["command"] = command.into();
-        spec["image"] = options.image.as_str().into();
+        set_image(&mut spec, &options.image, &mut notes);
         // A failed rollback may have left our variable in the container, with an outdated value.
         if let Some(Value::Array(variables)) = spec.get_mut("env") {
             variables.retain(|variable| variable["name"] != REPLACED_IMAGE_VARIABLE);
@@ -149,6 +149,20 @@ impl<'a> Replacement<'a> {
                 "{name} is newer than the known versions; check that the defaults of v{major}.{minor} suit it"
             ));
         }
+    }
+}
+
+/// Gives a container an image. No registry serves an imported image, so that image never gets the
+/// pull policy `Always`.
+pub(super) fn set_image(container: &mut Value, image: &str, notes: &mut WorkloadNotes) {
+    container["image"] = image.into();
+    let is_imported = image.starts_with("local.invalid/");
+    if is_imported && container["imagePullPolicy"] == "Always" {
+        container["imagePullPolicy"] = "IfNotPresent".into();
+        notes.changes.push(format!(
+            "{} gets imagePullPolicy: IfNotPresent instead of Always, because no registry serves its new image",
+            text(&container["name"])
+        ));
     }
 }
 
