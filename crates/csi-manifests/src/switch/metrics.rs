@@ -111,10 +111,14 @@ impl MetricsPorts {
         pod_template["metadata"]["labels"][DRIVER_LABEL] =
             driver_label_value(driver_name, &old_object).into();
         if uses_host_network(&workload) {
-            notes.actions.push(format!(
-                "uses the network of its node: check that the ports {added_ports:?} are free there. Two of its pods \
-                 no longer fit on one node, so a rolling update needs a spare node, or maxSurge: 0"
-            ));
+            let mut advice = format!(
+                "uses the network of its node: check that the ports {added_ports:?} are free there"
+            );
+            if old_object["kind"] == "Deployment" {
+                advice += ". Two of its pods no longer fit on one node, so a rolling update needs a \
+                           spare node, or maxSurge: 0";
+            }
+            notes.actions.push(advice);
             self.host_ports.extend(added_ports);
         }
         Ok(())

@@ -54,3 +54,27 @@ fn switch_command_gives_host_network_pods_metrics_ports_that_do_not_collide() {
     assert_eq!(Vec::from_iter(ports), [9851, 9852]);
     output.assert_summary_contains("needs a spare node");
 }
+
+/// Returns the summary for a workload of this kind that has `hostNetwork` and gets a metrics port.
+fn host_network_summary(kind: &str) -> String {
+    let input = chart(&[PROVISIONER]).replace("Deployment", kind) + "   hostNetwork: true\n";
+    switch(&input, "--nodes --metrics-port=9850").summary
+}
+
+#[test]
+fn only_a_deployment_with_host_network_needs_a_spare_node_or_no_surge() {
+    for kind in ["Deployment", "StatefulSet", "DaemonSet"] {
+        let summary = host_network_summary(kind);
+        for advice in ["spare node", "maxSurge: 0"] {
+            assert_eq!(summary.contains(advice), kind == "Deployment", "{summary}");
+        }
+    }
+}
+
+#[test]
+fn each_kind_of_workload_with_host_network_needs_free_ports_on_its_node() {
+    for kind in ["Deployment", "StatefulSet", "DaemonSet"] {
+        let summary = host_network_summary(kind);
+        assert!(summary.contains("check that the ports [9850] are free there"), "{summary}");
+    }
+}
