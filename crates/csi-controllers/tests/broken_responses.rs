@@ -21,7 +21,7 @@ use crate::{TestCluster, eventually};
 const HALF_A_MESSAGE: &[u8] = &[0, 0, 0, 0, 9, 10, 7];
 
 /// Returns a gRPC response with this body, and with trailers if there is a code.
-fn response(body: &'static [u8], code: Option<u16>) -> Response {
+pub(crate) fn response(body: &'static [u8], code: Option<u16>) -> Response {
     let trailers =
         code.map(|code| HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.into())]));
     let body = Full::new(Bytes::from_static(body)).with_trailers(ready(trailers.map(Ok)));

@@ -57,6 +57,7 @@ mod source_protection;
 mod status_causes;
 mod stored_data;
 mod tenant_isolation;
+mod undeclared_controller_service;
 mod unfinished_volumes;
 mod webhooks;
 

@@ -418,13 +418,15 @@ impl DriverClient {
 
         let request = GetPluginCapabilitiesRequest {};
         let response = self.call(identity.get_plugin_capabilities(request)).await?;
-        let has_topology = response.capabilities.iter().any(|capability| match capability.r#type {
-            Some(PluginType::Service(service)) => {
-                service.r#type() == Service::VolumeAccessibilityConstraints
-            }
-            _ => false,
-        });
-        let capabilities = self.controller_capabilities().await?;
+        let declares = |expected: Service| {
+            response.capabilities.iter().any(|capability| match capability.r#type {
+                Some(PluginType::Service(service)) => service.r#type() == expected,
+                _ => false,
+            })
+        };
+        let has_topology = declares(Service::VolumeAccessibilityConstraints);
+        let capabilities =
+            self.controller_capabilities(declares(Service::ControllerService)).await?;
 
         let mut provisioner_identity = format!("{}-{name}", config.process_id);
         let scope = if config.deployment == DeploymentMode::PerNode {
@@ -458,12 +460,23 @@ impl DriverClient {
         Ok(capabilities.any(|Type::Rpc(rpc)| rpc.r#type() == NodeCapability::ExpandVolume))
     }
 
-    async fn controller_capabilities(&self) -> Result<Vec<ControllerCapability>, ReconcileError> {
+    /// Calls ControllerGetCapabilities. `is_declared` says whether the driver declares
+    /// CONTROLLER_SERVICE; some drivers serve the call without that.
+    async fn controller_capabilities(
+        &self,
+        is_declared: bool,
+    ) -> Result<Vec<ControllerCapability>, ReconcileError> {
         let request = ControllerGetCapabilitiesRequest {};
         let response = match self.call(self.controller().controller_get_capabilities(request)).await
         {
             // The driver has no Controller service, because its volumes need none.
             Err(ReconcileError::Driver(Code::Unimplemented, _)) => Default::default(),
+            // The stub of an undeclared service may return any error.
+            Err(ReconcileError::Driver(code, _))
+                if !is_declared && !UNKNOWN_OUTCOME_CODES.contains(&code) =>
+            {
+                Default::default()
+            }
             result => result?,
         };
         let capabilities = response.capabilities.into_iter().filter_map(|capability| {
