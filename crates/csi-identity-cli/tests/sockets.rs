@@ -145,6 +145,62 @@ fn verify_accepts_an_endpoint_variable_that_is_hidden_or_that_the_container_does
 }
 
 #[test]
+fn verify_reports_an_agent_without_an_endpoint() {
+    run_cli("agent --register").assert_exit(2, &["--endpoint"]);
+    for mut container in [
+        json!({}),
+        json!({"command": ["/csi-identity"]}),
+        json!({"env": [{"name": "ADDRESS", "value": "/csi/csi.sock"}]}),
+        json!({"args": ["agent", "--register", "-v", "--http-endpoint=:9808"]}),
+        json!({"args": ["agent", "--controllers=attacher", "--leader-election", "--extra-create-metadata"]}),
+    ] {
+        let fields = container.as_object_mut().unwrap();
+        fields.insert("image".to_owned(), json!("csi-identity:0.1.2"));
+        fields.entry("args").or_insert(json!(["agent", "--register"]));
+        // The variable of the command's own shell is not the container's.
+        for own_endpoint in [None, Some("csi.sock")] {
+            verify_container(&container, own_endpoint).assert_exit(1, &["has no endpoint"]);
+        }
+    }
+}
+
+#[test]
+fn verify_accepts_an_agent_whose_endpoint_the_manifests_may_hide() {
+    let env =
+        json!([{"name": "FLAG", "valueFrom": {"configMapKeyRef": {"name": "a", "key": "b"}}}]);
+    let script = "exec /csi-identity agent --register -e $(cat /etc/endpoint)";
+    for mut container in [
+        json!({"envFrom": [{"secretRef": {"name": "driver"}}]}),
+        json!({"name": "registrar", "command": ["sh", "-c"], "args": [script]}),
+        json!({"command": ["/entrypoint.sh"]}),
+        json!({"env": env, "args": ["agent", "--register=true", "-v", "$(FLAG)"]}),
+        json!({"args": ["agent", "--register=true", "${FLAG}"]}),
+    ] {
+        let fields = container.as_object_mut().unwrap();
+        fields.insert("image".to_owned(), json!("csi-identity:0.1.2"));
+        fields.entry("args").or_insert(json!(["agent", "--register"]));
+        let output = verify_container(&container, None);
+        assert!(output.code != 1 && !output.stdout.contains("endpoint"), "{}", output.stdout);
+    }
+}
+
+#[test]
+fn verify_accepts_each_spelling_of_the_endpoint_flag_of_an_agent() {
+    for flag in [
+        "--endpoint /csi/csi.sock",
+        "--csi-address=/csi/csi.sock",
+        "-e=/csi/csi.sock",
+        "-v -e /csi/csi.sock",
+        "-v --endpoint=/csi/csi.sock",
+        "-qeunix:///csi/csi.sock",
+    ] {
+        let args = Vec::from_iter(["agent", "--register"].into_iter().chain(flag.split(' ')));
+        let container = json!({"image": "csi-identity:0.1.2", "args": args});
+        verify_container(&container, None).assert_exit(0, &["passed"]);
+    }
+}
+
+#[test]
 fn serve_command_replaces_the_stale_socket_of_a_killed_driver() {
     let node = TestNode::new();
     for _ in 0..3 {

@@ -318,17 +318,38 @@ impl<'a> Container<'a> {
     /// Returns `None` if the manifests do not show the address. Also returns `None` if the
     /// container runs `csi-identity agent`, which has no default, and sets no address.
     pub fn socket_address(&self, sidecar: &Sidecar) -> Option<String> {
-        let flag = |name| sidecar.flags.get(name);
-        let our_endpoint = flag("endpoint")
-            .or(flag("e"))
-            .or(flag("csi-address"))
-            .or(self.variable("CSI_ENDPOINT"));
+        if sidecar.flags.is_hidden() {
+            return None;
+        }
+        let our_endpoint = self.endpoint_flag().or(self.variable("CSI_ENDPOINT"));
         let address = match sidecar.origin {
             Implementation::Agent => our_endpoint,
             Implementation::LinkedLibraries => our_endpoint.or(Setting::Given("/csi/csi.sock")),
-            _ => flag("csi-address").or(Setting::Given("/run/csi/socket")),
+            _ => sidecar.flags.get("csi-address").or(Setting::Given("/run/csi/socket")),
         };
         address.given().map(str::to_owned)
+    }
+
+    /// Returns the value of the flag that gives `csi-identity agent` its endpoint, in any spelling
+    /// that the agent accepts.
+    pub fn endpoint_flag(&self) -> Setting<'_> {
+        let mut arguments = self.arguments().iter();
+        while let Some(argument) = arguments.next() {
+            let after_long_flag = ["--endpoint", "--csi-address"]
+                .iter()
+                .find_map(|flag| argument.strip_prefix(flag))
+                .filter(|rest| rest.is_empty() || rest.starts_with('='));
+            // `-v` and `-q` take no value, so `-e` can follow them in one argument.
+            let after_short_flag = argument
+                .strip_prefix('-')
+                .and_then(|flags| flags.trim_start_matches(['v', 'q']).strip_prefix('e'));
+            match after_long_flag.or(after_short_flag) {
+                Some("") => return Setting::new(arguments.next().map_or("", String::as_str)),
+                Some(rest) => return Setting::new(rest.strip_prefix('=').unwrap_or(rest)),
+                None => {}
+            }
+        }
+        Setting::Absent
     }
 }
 

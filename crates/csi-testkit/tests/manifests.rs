@@ -186,6 +186,20 @@ fn verify_manifests_reports_wrong_socket_paths_and_wrong_volume_mounts() {
 }
 
 #[test]
+fn verify_manifests_checks_the_socket_of_an_agent_in_each_spelling_of_its_flag() {
+    for flag in ["--endpoint=", "--csi-address=", "-e", "-e=", "-qe", "-vve\n            - "] {
+        for (socket, expected) in [("csi", ""), ("other", "310 DaemonSet/node/registrar")] {
+            let manifests = GOOD_MANIFESTS.replace(
+                "sig-storage/csi-node-driver-registrar:v2.17.0\n          args:\n            - --csi-address=/csi/csi",
+                &format!("csi-identity:0.1.2\n          args:\n            - agent\n            - {flag}/csi/{socket}"),
+            );
+            let report = check_text(&manifests, None);
+            assert_eq!(finding_cases(&report), expected, "{flag}: {report}");
+        }
+    }
+}
+
+#[test]
 fn verify_manifests_reports_mistakes_in_leader_election_flags_and_in_health_check_ports() {
     let localhost = Replace("endpoint=:9809", "endpoint=localhost:9809");
     expect_findings(

@@ -174,36 +174,47 @@ fn check_csi_identity_arguments(
     findings.fail(case, format!("{} rejects its arguments: {reason}", container.name));
 }
 
-/// Reports an invalid `CSI_ENDPOINT`, if the container is an agent that takes its endpoint from that
-/// variable, and the manifests show the value.
+/// Reports a missing or invalid `CSI_ENDPOINT`, if the container is an agent without a flag for its
+/// endpoint, and the manifests cannot hide the endpoint.
 fn check_endpoint_variable(
     case: &FindingCase,
     container: &Container<'_>,
     sidecar: &Sidecar,
     findings: &mut RuleFindings,
 ) {
-    let is_endpoint_flag = |argument: &String| {
-        // `-v` and `-q` take no value, so `-e` can follow them in one argument.
-        let name = argument.strip_prefix('-').unwrap_or_default().trim_start_matches(['v', 'q']);
-        ["e", "-endpoint", "-csi-address"].iter().any(|flag| name.starts_with(flag))
-    };
-    let mut variables = entries(&container.spec["env"]).iter();
+    if sidecar.origin != Implementation::Agent || container.endpoint_flag() != Setting::Absent {
+        return findings.pass();
+    }
     let address = match container.variable("CSI_ENDPOINT") {
         Setting::Given(address) => address,
         Setting::Absent => "",
         Setting::Hidden => HIDDEN,
     };
-    if sidecar.origin == Implementation::Agent
-        && !container.arguments().iter().any(is_endpoint_flag)
-        && let Some(variable) = variables.rfind(|variable| variable["name"] == "CSI_ENDPOINT")
-        && !has_hidden_part(address)
-        && let Err(error) = address.parse::<Endpoint>()
-    {
-        let case = case.clone().located_at(variable);
-        findings.fail(case, format!("{} rejects CSI_ENDPOINT: {error}", container.name));
-    } else {
-        findings.pass();
+    if has_hidden_part(address) {
+        return findings.pass();
     }
+    let mut variables = entries(&container.spec["env"]).iter();
+    let Some(variable) = variables.rfind(|variable| variable["name"] == "CSI_ENDPOINT") else {
+        return findings.fail_if(
+            !may_get_hidden_flags(container),
+            case.clone().with_advice("Add --endpoint or CSI_ENDPOINT, with the driver's socket."),
+            &format!("{} has no endpoint", container.name),
+        );
+    };
+    match address.parse::<Endpoint>() {
+        Ok(_) => findings.pass(),
+        Err(error) => {
+            let case = case.clone().located_at(variable);
+            findings.fail(case, format!("{} rejects CSI_ENDPOINT: {error}", container.name));
+        }
+    }
+}
+
+/// Whether a script starts the agent, or an argument has a part that the manifests do not show.
+fn may_get_hidden_flags(container: &Container<'_>) -> bool {
+    let binary = container.spec["command"][0].as_str();
+    binary.is_some_and(|path| !path.ends_with("csi-identity"))
+        || container.arguments().iter().any(|argument| has_hidden_part(argument))
 }
 
 /// Checks the flags and feature gates of an upstream sidecar against the table of known flags.
