@@ -82,9 +82,9 @@ pub(crate) enum RecoveryCommand {
     /// ConfigMap in the driver's namespace holds the PV. If the old node still runs, it stops waiting
     /// for the disk.
     ///
-    /// The command skips a PV or snapshot whose image is on no node, is cut off, or exists in two
-    /// places. It skips a whole copied pool in which an image is missing, is cut off, or has another
-    /// size or time. A PV whose PVC was deleted gets the policy Retain.
+    /// The command skips a PV or snapshot whose image is on no node, is truncated, or exists in two
+    /// places. It skips a whole copied pool in which an image is missing, is truncated, or has
+    /// another size or time. A PV whose PVC was deleted gets the policy Retain.
     #[command(after_help = AFTER_HELP)]
     MoveVolumes {
         /// Move the volumes that were on this node

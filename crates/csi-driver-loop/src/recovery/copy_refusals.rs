@@ -168,7 +168,7 @@ impl<'a> Origin<'a> {
                  `csi-driver-loop delete-lost-volumes --node {node}` first"
             ),
         };
-        let files = ".img and .json files with their times, as `rsync -a` does";
+        let files = ".img and .json files with their times, as `rsync -a --sparse` does";
         if count == 1 {
             return format!("the image {name}; copy its {files}; if that image is lost, {way_on}");
         }
@@ -183,14 +183,14 @@ fn describe_missing_part(image: &ListedImage) -> String {
     let name = image_name(&image.id);
     if image.truncated {
         return format!(
-            "the end of {name}.img; copy that file again with `rsync -a`; if its original is lost, \
-             restore a backup or remove the image, as docs/guides/loop-disks.md shows"
+            "the end of {name}.img; copy that file again with `rsync -a --sparse`; if its original \
+             is lost, restore a backup or remove the image, as docs/guides/loop-disks.md shows"
         );
     }
     format!(
         "a readable {name}.json; if this pool is a copy, copy that file and {name}.img, which may be \
-         cut off, again from the original with `rsync -a`; otherwise, or if the original is lost, \
-         repair the .json file as docs/guides/loop-troubleshooting.md#repair-a-volume shows"
+         truncated, again from the original with `rsync -a --sparse`; otherwise, or if the original is \
+         lost, repair the .json file as docs/guides/loop-troubleshooting.md#repair-a-volume shows"
     )
 }
 
@@ -225,7 +225,7 @@ fn check_is_current(copy: LocatedImage<'_>, old_driver: &NodeDriver) -> Result<(
         let Some(reason) = original.outdated_reason(size_and_time, generation) else { continue };
         return Err(format!(
             "its image in {location} {reason}; mount the disk of pool {} of {} there, or copy the \
-             image again with its time, as `rsync -a` does; if that disk is lost, {}",
+             image again with its time, as `rsync -a --sparse` does; if that disk is lost, {}",
             original.pool,
             old_pod.node,
             advice_to_accept(old_pod, original)

@@ -480,7 +480,7 @@ mod tests {
                 "`csi-driver-loop forget-disk fast-1` in the pod loop-node-1",
             ),
             (&[FILE_COPY, OLDER_IMAGE], "another size or modification time"),
-            (&[FILE_COPY, NEWER_IMAGE], "again with its time, as `rsync -a` does"),
+            (&[FILE_COPY, NEWER_IMAGE], "again with its time"),
             (&[NO_GENERATION, NEWER_IMAGE], "another size or modification time"),
             (&[FILE_COPY, |cluster| copy(cluster).size = 4096], "another size"),
             (&[FILE_COPY, |cluster| copy(cluster).size = 1 << 30], "another size"),
@@ -696,6 +696,20 @@ mod tests {
         let lines = plan_lines(plan_from_node_1(&cluster));
         let expected = "skip PVC default/logs: pool default of node-2 lacks the end of pvc-2.img";
         assert!(lines[0] == MOVE_LINE && lines[1].starts_with(expected), "{lines:?}");
+    }
+
+    #[test]
+    fn each_advice_to_copy_an_image_keeps_its_holes() {
+        let cases: [&[StateEdit]; 4] = [
+            &[FILE_COPY, NEWER_IMAGE],
+            &[FILE_COPY, SECOND_VOLUME],
+            &[FILE_COPY, SECOND_VOLUME, SECOND_COPY_WITHOUT_JSON],
+            &[SECOND_VOLUME, CUT_OFF_COPY, NODE_DELETED],
+        ];
+        for edits in cases {
+            let plan = plan_from_node_1(&cluster_after(edits)).unwrap();
+            assert!(plan.skipped[0].contains("`rsync -a --sparse`"), "{plan}");
+        }
     }
 
     #[test]
