@@ -1,6 +1,6 @@
 """Tests that volumes and snapshots survive a rollback to a release, and the upgrade back to this version.
 
-A release is skipped until its binary exists. `interop/disks/run --release f275125d` builds it.
+A release is skipped until its binary exists. `interop/disks/run --release 0057967d` builds it.
 """
 
 import pytest
