@@ -28,7 +28,7 @@ pub(crate) fn response(body: &'static [u8], code: Option<u16>) -> Response {
     ([(CONTENT_TYPE, "application/grpc")], Body::new(body)).into_response()
 }
 
-fn broken_responses() -> [(&'static str, Response); 10] {
+pub(crate) fn broken_responses() -> [(&'static str, Response); 10] {
     let reset = Body::from_stream(stream::iter([Err::<Bytes, _>(io::Error::other("reset"))]));
     [
         ("cut off, UNAVAILABLE", response(HALF_A_MESSAGE, Some(14))),

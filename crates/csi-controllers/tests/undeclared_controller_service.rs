@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use crate::broken_responses::response;
+use crate::broken_responses::{broken_responses, response};
 use crate::driver_proxy::DriverProxy;
 use crate::shared_volumes::{attachment, start_with_attachment};
 use crate::{TestCluster, eventually};
@@ -61,6 +62,22 @@ async fn an_error_of_a_declared_service_and_an_unknown_outcome_are_retried() {
         fails.store(false, Ordering::Relaxed);
         eventually("attached", || is_marked_as_attached(&cluster)).await;
         assert!(cluster.driver.is_attached("data"), "{code:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_response_of_an_undeclared_service_skips_no_attach() {
+    for (name, broken) in broken_responses() {
+        let mut cluster = start_with_attachment().await;
+        let broken = Mutex::new(Some(broken));
+        DriverProxy::start(&mut cluster, move |method| match method {
+            "GetPluginCapabilities" => Some(response(&[0; 5], Some(0))),
+            "ControllerGetCapabilities" => broken.lock().take(),
+            _ => None,
+        });
+        cluster.run_controllers();
+        eventually(name, || is_marked_as_attached(&cluster)).await;
+        assert!(cluster.driver.is_attached("data"), "{name}");
     }
 }
 

@@ -63,9 +63,15 @@ pub(crate) const UNKNOWN_OUTCOME_CODES: [Code; 5] = [
     Code::Aborted,
 ];
 
-/// The methods after whose final error the controllers assume that nothing was created or attached.
-const METHODS_WITH_FINAL_ERRORS: [&str; 4] =
-    ["CreateVolume", "CreateSnapshot", "CreateVolumeGroupSnapshot", "ControllerPublishVolume"];
+/// The methods after whose final error the controllers assume that nothing was created or attached,
+/// or that the driver has no Controller service.
+const METHODS_WITH_FINAL_ERRORS: [&str; 5] = [
+    "CreateVolume",
+    "CreateSnapshot",
+    "CreateVolumeGroupSnapshot",
+    "ControllerPublishVolume",
+    "ControllerGetCapabilities",
+];
 
 /// How long the client still waits for a response after the gRPC deadline of a driver call, so that
 /// the driver's own error message can arrive.
