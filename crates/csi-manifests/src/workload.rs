@@ -318,21 +318,21 @@ impl<'a> Container<'a> {
     /// Returns `None` if the manifests do not show the address. Also returns `None` if the
     /// container runs `csi-identity agent`, which has no default, and sets no address.
     pub fn socket_address(&self, sidecar: &Sidecar) -> Option<String> {
-        if sidecar.flags.is_hidden() {
-            return None;
-        }
-        let our_endpoint = self.endpoint_flag().or(self.variable("CSI_ENDPOINT"));
+        let flag = |name| sidecar.flags.get(name);
+        let variable = self.variable("CSI_ENDPOINT");
         let address = match sidecar.origin {
-            Implementation::Agent => our_endpoint,
-            Implementation::LinkedLibraries => our_endpoint.or(Setting::Given("/csi/csi.sock")),
-            _ => sidecar.flags.get("csi-address").or(Setting::Given("/run/csi/socket")),
+            Implementation::Agent => self.agent_endpoint_flag().or(variable),
+            Implementation::LinkedLibraries => {
+                flag("endpoint").or(flag("e")).or(variable).or(Setting::Given("/csi/csi.sock"))
+            }
+            _ => flag("csi-address").or(Setting::Given("/run/csi/socket")),
         };
         address.given().map(str::to_owned)
     }
 
     /// Returns the value of the flag that gives `csi-identity agent` its endpoint, in any spelling
     /// that the agent accepts.
-    pub fn endpoint_flag(&self) -> Setting<'_> {
+    pub fn agent_endpoint_flag(&self) -> Setting<'_> {
         let mut arguments = self.arguments().iter();
         while let Some(argument) = arguments.next() {
             let after_long_flag = ["--endpoint", "--csi-address"]

@@ -200,6 +200,19 @@ fn verify_manifests_checks_the_socket_of_an_agent_in_each_spelling_of_its_flag()
 }
 
 #[test]
+fn verify_manifests_does_not_read_the_arguments_of_a_rust_driver_as_those_of_the_agent() {
+    let start = GOOD_MANIFESTS.find("        - name: registrar").unwrap();
+    let driver = GOOD_MANIFESTS[start..].replace("--csi-address=/csi/csi.sock", "--register").replace(
+        "disk.acme.io/csi.sock\n",
+        "disk.acme.io/csi.sock\n            - --\n            - tool\n            - -e/other.sock\n",
+    );
+    let driver = driver.replace("sig-storage/csi-node-driver-registrar:v2.17.0", "acme/disk:1");
+    let report = check_text(&[&GOOD_MANIFESTS[..start], &driver].concat(), None);
+    let row = report.rows.iter().find(|row| row.rule.id == "CSI-ID-311").unwrap();
+    assert!(row.result.is_ok(), "{report}");
+}
+
+#[test]
 fn verify_manifests_reports_mistakes_in_leader_election_flags_and_in_health_check_ports() {
     let localhost = Replace("endpoint=:9809", "endpoint=localhost:9809");
     expect_findings(

@@ -182,7 +182,8 @@ fn check_endpoint_variable(
     sidecar: &Sidecar,
     findings: &mut RuleFindings,
 ) {
-    if sidecar.origin != Implementation::Agent || container.endpoint_flag() != Setting::Absent {
+    if sidecar.origin != Implementation::Agent || container.agent_endpoint_flag() != Setting::Absent
+    {
         return findings.pass();
     }
     let address = match container.variable("CSI_ENDPOINT") {
