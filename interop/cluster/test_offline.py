@@ -5,7 +5,6 @@ import os
 import re
 import shlex
 import shutil
-import socket
 
 import pytest
 
@@ -13,14 +12,12 @@ from harness import cluster
 from harness.cluster import WORK, kubectl, until
 from harness.objects import is_registered
 from harness.pages import ROOT, blocks
+from harness.registry import CTR, REGISTRY, start_registry
 
 NAME = "trial.example.org"
 PAGE = ROOT / "docs/guides/install.md"
 [START, REMOVE] = [block for block in blocks(PAGE, "console") if "trial" in block]
 SITE = WORK / "site"
-# containerd uses plain HTTP for this host.
-REGISTRY = "localhost:5000"
-CTR = ["ctr", "--address", WORK / "containerd.sock", "--namespace", "k8s.io"]
 SIDECARS = ["csi-node-driver-registrar", "livenessprobe", "csi-provisioner", "csi-attacher", "csi-resizer"]
 SIDECARS += ["csi-snapshotter"]
 
@@ -65,11 +62,7 @@ def test_image_from_the_archive(afterwards):
 
 def test_images_from_a_private_registry(afterwards):
     afterwards.callback(remove_example)
-    storage = {"filesystem": {"rootdirectory": str(SITE / "registry")}}
-    (SITE / "registry.yaml").write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"addr": REGISTRY}}))
-    registry = cluster.run("docker-registry", "serve", SITE / "registry.yaml", log="registry")
-    afterwards.callback(cluster.terminate, registry)
-    until("the registry listens", is_listening)
+    start_registry(afterwards)
     follow("Or push the image to a private registry")
     run(START.replace("local.invalid", REGISTRY))
     assert is_registered(NAME)
@@ -117,8 +110,3 @@ def remove_example():
     run(REMOVE)
     until("the driver is gone", lambda: not is_registered(NAME), 60)
     cluster.output([*CTR, "images", "remove", *our_images()])
-
-
-def is_listening():
-    with socket.socket() as client:
-        return client.connect_ex(("127.0.0.1", 5000)) == 0

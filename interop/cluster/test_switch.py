@@ -17,6 +17,7 @@ from harness import cluster, scripted, status
 from harness.cluster import NODE, WORK, api, kubectl, until
 from harness.objects import CLAIMS, EVENTS, VOLUMES
 from harness.pages import ROOT, blocks, section
+from harness.registry import CTR, REGISTRY, start_registry
 from harness.switching import CHART, IMAGE, SIDECARS, User, expect_controllers, pods
 from harness.workloads import count, create, execute, start_pod, wait_until_ready
 
@@ -99,6 +100,33 @@ def test_switch_and_rollback(helm, has_leases, afterwards):
     written = count("writer")
     until("the pod still writes", lambda: count("writer") > written)
     execute("writer", "rm /data/count")
+
+
+def test_a_driver_that_always_pulls_switches_to_an_imported_image_and_goes_back(afterwards):
+    user = User(4)
+    [imported] = re.findall("`IMAGE=(.*?)`", PAGE.read_text())
+    user.environment["IMAGE"], user.directory = imported, ROOT / "deploy"
+    afterwards.callback(remove_images, imported, REGISTRY)
+    cluster.import_image(imported)
+    start_registry(afterwards)
+    for image in re.findall(f"{REGISTRY}/.*", user.run(f"helm template $CHART --set registry={REGISTRY}")):
+        cluster.import_image(image)
+        cluster.output([*CTR, "images", "push", "--plain-http", image])
+    user.install(afterwards, f"registry={REGISTRY},pullPolicy=Always")
+    create("writer", "scripted", "1Gi")
+    wait_until_ready("writer", seconds=90)
+    assert pull_policies() == ["Always"] * 4
+
+    preview = user.follow(">/dev/null")
+    user.follow("helm upgrade")
+    assert "switched" in user.follow("check-switch", "--timeout=90s").splitlines()
+    expect_controllers(True, "switched", imported)
+    assert pull_policies() == ["IfNotPresent"] * 4 and preview.count("imagePullPolicy: IfNotPresent") == 4
+
+    user.follow("helm rollback")
+    user.follow("kubectl rollout status")
+    expect_controllers(False, "restored", imported)
+    assert pull_policies() == ["Always"] * 4
 
 
 @pytest.mark.parametrize("helm", [3, 4])
@@ -382,6 +410,20 @@ def test_the_drain_of_the_fuse_steps_refuses_to_delete_bare_pods_and_local_files
     user.run(f"kubectl delete pod -n $NAMESPACE --selector app=node; {uncordon}")
     start_pod("writer")
     wait_until_ready("writer", seconds=120)
+
+
+def pull_policies():
+    """Returns the policies of the four controllers in the running pod."""
+    [pod] = pods("controller")
+    return [container["imagePullPolicy"] for container in pod["spec"]["containers"][2:]]
+
+
+def remove_images(*prefixes):
+    """Removes images from the node, because the part `offline` has to start without them."""
+    for image in cluster.output([*CTR, "images", "list", "--quiet"]).split():
+        if image.startswith(prefixes):
+            cluster.output([*CTR, "images", "remove", image])
+            cluster.images.pop(image, None)
 
 
 def install_with_replicas(helm, afterwards):

@@ -92,17 +92,17 @@ def pods(app: str) -> list[Json]:
     return api(f"/api/v1/namespaces/storage/pods?labelSelector=app={app}")["items"]
 
 
-def sidecars(pod_spec: Json) -> list[tuple[str, bool]]:
+def sidecars(pod_spec: Json, image: str = IMAGE) -> list[tuple[str, bool]]:
     """The name of each container next to the driver, and whether it has our image."""
-    return [(container["name"], container["image"] == IMAGE) for container in pod_spec["containers"][1:]]
+    return [(container["name"], container["image"] == image) for container in pod_spec["containers"][1:]]
 
 
-def expect_controllers(is_switched: bool, claim: str) -> None:
+def expect_controllers(is_switched: bool, claim: str, image: str = IMAGE) -> None:
     """Waits until one controller pod with one set of sidecars is left, which then provisions and attaches a volume."""
     expected = [(name, is_switched) for name in SIDECARS]
 
     def is_settled() -> bool:
-        found = [(sidecars(pod["spec"]), pod["status"]["phase"]) for pod in pods("controller")]
+        found = [(sidecars(pod["spec"], image), pod["status"]["phase"]) for pod in pods("controller")]
         return found == [(expected, "Running")]
 
     until(f"only {expected} run", is_settled, 90)

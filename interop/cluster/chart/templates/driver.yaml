@@ -64,7 +64,10 @@ spec:
           volumeMounts: [{name: socket, mountPath: /csi}]
         {{- range $name, $version := dict "provisioner" "6.4.1" "attacher" "4.13.1" "resizer" "2.3.1" "snapshotter" "8.7.1" }}
         - name: {{ $name }}
-          image: example.org/csi-{{ $name }}:v{{ $version }}
+          image: {{ $.Values.registry }}/csi-{{ $name }}:v{{ $version }}
+          {{- with $.Values.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           args: [--csi-address=$(ADDRESS), --kube-api-qps=50, --leader-election={{ $.Values.leaderElection }}
             {{- with $.Values.flag }}, {{ . }}{{ end }}]
           env: [{name: ADDRESS, value: {{ $.Values.address }}}]
