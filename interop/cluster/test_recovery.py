@@ -15,13 +15,16 @@ from harness.cluster import DATA, KUBELET, NODE, WORK, api, kubectl, shell
 from harness.machines import MACHINES
 from harness.nodes import check, create, join, until, wait_on, write
 from harness.objects import CLAIMS, CONTENTS, SNAPSHOTS, VOLUMES, get, volume_of
-from harness.pools import Disk, add_pools, wait_for_room
+from harness.pools import PARENT, Disk, add_pools, shell_on, wait_for_room
 from harness.processes import BUILT
 from harness.workloads import RESTORE, STATEFUL_SET, execute, grow, take_snapshot
 
 pytestmark = [pytest.mark.usefixtures("own_cluster"), pytest.mark.timeout(900)]
 
 SECOND, THIRD = MACHINES
+MOVE_SECTION = pages.section(pages.ROOT / "docs/guides/loop-recovery.md", "A disk has moved to another node")
+# The text of each step, by its number
+MOVE_STEPS = dict(enumerate(re.findall(r"(?m)^\d\. (.*(?:\n+ .*)*)", MOVE_SECTION), 1))
 # Kills the command after the first request that has the text KILL_AFTER in its arguments.
 # A request with the text BLOCKED gets what kubectl prints for a gateway's 404.
 KUBECTL = f"""\
@@ -223,13 +226,7 @@ def test_a_disk_moves_and_its_node_is_gone_for_good():
 
 @pytest.mark.needs_kubernetes("1.27", reason="the PVC retention policy of StatefulSets")
 def test_a_disk_of_a_running_node_moves_with_all_data_although_its_first_step_is_interrupted():
-    steps = pages.section(pages.ROOT / "docs/guides/loop-recovery.md", "A disk has moved to another node")
-    heading = "Stop an application without losing its volumes"
-    assert f"(troubleshooting.md#{heading.lower().replace(' ', '-')})" in steps
-    stop = pages.section(pages.ROOT / "docs/guides/troubleshooting.md", heading).replace(" NAME ", " db ")
-    retain, scale = re.findall("`kubectl (.*?)`", stop.replace("$NAMESPACE", "default"))
-    [unmount], [move] = re.findall("`(umount .*?)`", steps), re.findall("`./csi-driver-loop (.*?)`", steps)
-
+    retain, scale = commands_that_stop("db")
     add_pools()
     join()
     disk = Disk("moving").mount(SECOND.name, "fast")
@@ -246,17 +243,132 @@ def test_a_disk_of_a_running_node_moves_with_all_data_although_its_first_step_is
             kubectl(command)
         if length >= 3:
             until("the pods are gone", lambda: not kubectl("get pods --selector=app=db --output=name"))
-            disk.shell(f"{unmount} {disk.dir} || ! mountpoint --quiet {disk.dir}")
+            disk.shell(f"{step(2, 'umount', OLD_POOL=disk.dir)} || ! mountpoint --quiet {disk.dir}")
         if length == 4:
             restart_driver(SECOND.name)
     until("the disk is free", lambda: not shell(f"losetup --associated {disk.image}"))
-    disk.mount(THIRD.name, "fast")
+    shell_on(THIRD.name, step(4, "mount --mkdir", DEVICE=disk.image, NEW_POOL=disk.dir))
     restart_driver(THIRD.name)
-    wait_for_room("fast", THIRD.name)
-    run(f"{move} --yes")
+    move_volumes()
     kubectl("scale statefulset db --replicas=3")
     kubectl("rollout status statefulset/db --timeout=180s")
     assert [execute(pod, "cat /data/file").strip() for pod in replicas] == replicas
+
+
+def test_a_disk_and_a_directory_of_a_running_node_move_as_sparse_copies():
+    add_pools()
+    join()
+    # Without this mount, all nodes of the test cluster would have the plain directory.
+    own = WORK / "own-pools"
+    shell_on(SECOND.name, f"mkdir -p {own}/fast {own}/slow/volumes; mount --bind {own} {PARENT}")
+    disk = Disk("real").mount(SECOND.name, "fast")
+    wait_for_room("fast", SECOND.name)
+    wait_for_room("slow", SECOND.name)
+    create("original", SECOND.name, "fast", size="64Mi")
+    create("logs", SECOND.name, "slow")
+    wait_on(SECOND.name, "original", "logs")
+    monday = write("original")
+    for day in ("monday", "tuesday", "wednesday", "thursday", "friday"):
+        snapshot("original", day)
+    written = {name: write(name) for name in ("original", "logs")}
+
+    stop_pods(*written)
+    until("the pods are gone", lambda: not kubectl("get pods --output=name"))
+    disk.shell(f"{step(2, 'umount', OLD_POOL=disk.dir)}; {step(2, 'mv', OLD_POOL=PARENT / 'slow')}")
+    restart_driver(SECOND.name)
+    # The driver already uses both empty pools. The six images of 64 MiB would not fit at their full size.
+    small = Disk("small", "320M").mount(THIRD.name, "fast")
+    wait_for_room("fast", THIRD.name)
+    copy_disk(disk, small.dir)
+    shell_on(THIRD.name, step(4, "rsync", SOURCE=own / "slow.old", NEW_POOL=DATA))
+    image = small.dir / f"volumes/{get('original')['spec']['volumeName']}.img"
+    assert allocated_bytes(small, image) < 16 << 20
+    restart_driver(THIRD.name)
+    move_volumes()
+    assert not missing_disks(SECOND.name)
+
+    start_pods_and_check(written)
+    assert allocated_bytes(small, image) >= 64 << 20
+    create("restored", THIRD.name, "fast", size="64Mi", source=RESTORE)
+    wait_on(THIRD.name, "restored")
+    check("restored", monday)
+
+
+def test_no_pod_of_a_dead_node_starts_until_its_disk_and_its_copy_have_moved():
+    add_pools()
+    join()
+    moved, copied = Disk("moved").mount(SECOND.name, "fast"), Disk("copied").mount(SECOND.name, "slow")
+    wait_for_room("fast", SECOND.name)
+    wait_for_room("slow", SECOND.name)
+    create("data", SECOND.name, "fast")
+    create("logs", SECOND.name, "slow")
+    create("bystander", THIRD.name)
+    wait_on(SECOND.name, "data", "logs")
+    wait_on(THIRD.name, "bystander")
+    written = {name: write(name) for name in ("data", "logs", "bystander")}
+    SECOND.cut_power()
+
+    stop_pods("data", "logs")
+    kubectl(step(2, "kubectl").removeprefix("kubectl "))
+    until("the disks are free", lambda: not shell(f"losetup -j {moved.image}; losetup -j {copied.image}"))
+    assert "(../../crates/csi-driver-loop/README.md#several-disks)" in MOVE_STEPS[3]
+    shell_on(THIRD.name, step(4, "mount --mkdir", DEVICE=moved.image, NEW_POOL=moved.dir))
+    empty = Disk("empty").mount(THIRD.name, "slow")
+    copy_disk(copied, empty.dir, "--exclude=*.json")
+    restart_driver(THIRD.name)
+    assert "done: move PVC default/data" in move_volumes(code=1)
+    until("the old pods are gone", lambda: kubectl("get pods --output=name").split() == ["pod/bystander-0"])
+
+    copy_disk(copied, empty.dir)
+    assert "is stale" in move_volumes(code=1)
+    kubectl(f"exec -n kube-system {driver_pod(THIRD.name)} -- csi-driver-loop confirm-disk slow --yes")
+    move_volumes()
+    assert "nothing to change" in move_volumes()
+    start_pods_and_check(written)
+
+
+def step(number, start, **values):
+    """Returns the command with this start from a step of the move, with these values for its placeholders."""
+    [command] = re.findall(f"`({re.escape(start)} .*?)`", MOVE_STEPS[number])
+    for name, value in values.items():
+        command = command.replace(name, str(value))
+    return command.replace("NEW_NODE:", "")
+
+
+def commands_that_stop(stateful_set):
+    """Returns the arguments of kubectl from the section to which step 1 of the move links."""
+    heading = "Stop an application without losing its volumes"
+    assert f"(troubleshooting.md#{heading.lower().replace(' ', '-')})" in MOVE_STEPS[1]
+    stop = pages.section(pages.ROOT / "docs/guides/troubleshooting.md", heading).replace(" NAME ", f" {stateful_set} ")
+    return re.findall("`kubectl (.*?)`", stop.replace("$NAMESPACE", "default"))
+
+
+def stop_pods(*names):
+    for name in names:
+        for command in commands_that_stop(name):
+            kubectl(command)
+
+
+def copy_disk(disk, pool, flags=""):
+    """Copies a disk that is not mounted into a pool of the third node."""
+    mount = step(4, "mount -o ro", DEVICE=disk.image)
+    commands = f"{mount}; trap 'umount /mnt/old' EXIT; {step(4, 'rsync', SOURCE='/mnt/old', NEW_POOL=pool)} {flags}"
+    shell_on(THIRD.name, commands.replace("/mnt/old", str(WORK / "old")))
+
+
+def move_volumes(code=0):
+    return run(step(6, "./csi-driver-loop").removeprefix("./csi-driver-loop ") + " --yes", code)
+
+
+def start_pods_and_check(checksums):
+    kubectl(f"scale statefulset {' '.join(checksums)} --replicas=1")
+    wait_on(THIRD.name, *checksums)
+    for name, checksum in checksums.items():
+        check(name, checksum)
+
+
+def allocated_bytes(disk, file):
+    return int(disk.shell(f"stat --format=%b {file}")) * 512
 
 
 def write_and_stop():
@@ -392,19 +504,19 @@ def test_no_volume_moves_to_a_copy_that_was_cut_off_between_two_images():
     # The first pass is cut off as soon as the first image has both its files.
     mounts = f"{mount_source}; mount --mkdir -o loop {copy.image} {at}; trap 'umount --lazy {source} {at}' EXIT"
     cut_off = f"until ls {at}/volumes/*.json; do sleep 0.1; done 2>/dev/null; kill $!; wait $! || true"
-    disk.shell(f"{mounts}; rsync -a --bwlimit=2000 {source}/ {at}/ & {cut_off}")
+    disk.shell(f"{mounts}; rsync -a --sparse --bwlimit=2000 {source}/ {at}/ & {cut_off}")
     until("both disks are free", lambda: not shell(f"losetup -j {copy.image}; losetup -j {disk.image}"))
     copy.mount(THIRD.name, "fast")
     wait_for_room("fast", THIRD.name)
     expect_refusal(f"pool fast of {THIRD.name} lacks the image {last}", "forget-disk")
 
     # The second pass lacks only its last file, and overwrites the generation that the new node has written.
-    copy.shell(f"{mount_source}; rsync -a --exclude={last}.json {source}/ {copy.dir}/")
+    copy.shell(f"{mount_source}; rsync -a --sparse --exclude={last}.json {source}/ {copy.dir}/")
     assert "no node has" not in expect_refusal(f"pool fast of {THIRD.name}", "is stale", "confirm-disk fast")
     kubectl(confirm)
     expect_refusal(f"lacks a readable {last}.json")
 
-    copy.shell(f"rsync -a {source}/ {copy.dir}/; umount {source}")
+    copy.shell(f"rsync -a --sparse {source}/ {copy.dir}/; umount {source}")
     kubectl(confirm)
     run(move)
     assert not missing_disks(SECOND.name)
@@ -444,10 +556,7 @@ def test_no_volume_of_a_deleted_node_moves_to_a_copy_whose_last_image_is_cut_off
 
     copy.shell(f"tar -xf {WORK}/pool.tar -C {copy.dir} ./{last}")
     run(move)
-    kubectl("scale statefulset data logs --replicas=1")
-    wait_on(THIRD.name, *names)
-    for name, checksum in written.items():
-        check(name, checksum)
+    start_pods_and_check(written)
 
 
 def test_a_lost_disk_takes_only_its_own_volumes():
@@ -540,9 +649,10 @@ def start_shop():
     return kubectl("exec --namespace shop db -- sh -c 'sync /data/starts; cat /data/starts'").count("started")
 
 
-def snapshot(name):
-    """Takes a snapshot with the name of its PVC."""
-    kubectl("apply -f -", input=workloads.SNAPSHOT.replace("monday", name).replace("original", name))
+def snapshot(claim, name=None):
+    """Takes a snapshot, by default with the name of its PVC."""
+    name = name or claim
+    kubectl("apply -f -", input=workloads.SNAPSHOT.replace("monday", name).replace("original", claim))
     kubectl(f"wait --for=jsonpath={{.status.readyToUse}}=true volumesnapshot/{name} --timeout=60s")
 
 

@@ -25,12 +25,16 @@ class Disk:
         return self
 
     def shell(self, command: str) -> str:
-        machine = [it.first_process() for it in MACHINES if it.name == self.node]
-        enter = ["nsenter", f"--target={machine[0]}", "--mount", "--pid"] if machine else []
-        return cluster.output([*enter, "sh", "-euc", command])
+        return shell_on(self.node, command)
 
     def has(self, claim: str) -> bool:
         return f"{get(claim)['spec']['volumeName']}.img" in self.shell(f"ls {self.dir}/volumes")
+
+
+def shell_on(node: str, command: str) -> str:
+    machine = [it.first_process() for it in MACHINES if it.name == node]
+    enter = ["nsenter", f"--target={machine[0]}", "--mount", "--pid"] if machine else []
+    return cluster.output([*enter, "sh", "-euc", command])
 
 
 def add_pools() -> None:
