@@ -247,7 +247,8 @@ def test_a_disk_of_a_running_node_moves_with_all_data_although_its_first_step_is
         if length == 4:
             restart_driver(SECOND.name)
     until("the disk is free", lambda: not shell(f"losetup --associated {disk.image}"))
-    shell_on(THIRD.name, step(4, "mount --mkdir", DEVICE=disk.image, NEW_POOL=disk.dir))
+    # The new node's default pool is empty, but its driver already uses it.
+    shell_on(THIRD.name, step(4, "mkdir -p NEW_POOL", DEVICE=disk.image, NEW_POOL=DATA))
     restart_driver(THIRD.name)
     move_volumes()
     kubectl("scale statefulset db --replicas=3")
@@ -312,7 +313,7 @@ def test_no_pod_of_a_dead_node_starts_until_its_disk_and_its_copy_have_moved():
     kubectl(step(2, "kubectl").removeprefix("kubectl "))
     until("the disks are free", lambda: not shell(f"losetup -j {moved.image}; losetup -j {copied.image}"))
     assert "(../../crates/csi-driver-loop/README.md#several-disks)" in MOVE_STEPS[3]
-    shell_on(THIRD.name, step(4, "mount --mkdir", DEVICE=moved.image, NEW_POOL=moved.dir))
+    shell_on(THIRD.name, step(4, "mkdir -p NEW_POOL", DEVICE=moved.image, NEW_POOL=moved.dir))
     empty = Disk("empty").mount(THIRD.name, "slow")
     copy_disk(copied, empty.dir, "--exclude=*.json")
     restart_driver(THIRD.name)
@@ -351,7 +352,7 @@ def stop_pods(*names):
 
 def copy_disk(disk, pool, flags=""):
     """Copies a disk that is not mounted into a pool of the third node."""
-    mount = step(4, "mount -o ro", DEVICE=disk.image)
+    mount = step(4, "mkdir -p /mnt/old", DEVICE=disk.image)
     commands = f"{mount}; trap 'umount /mnt/old' EXIT; {step(4, 'rsync', SOURCE='/mnt/old', NEW_POOL=pool)} {flags}"
     shell_on(THIRD.name, commands.replace("/mnt/old", str(WORK / "old")))
 
