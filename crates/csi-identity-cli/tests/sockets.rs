@@ -173,6 +173,7 @@ fn verify_accepts_an_agent_whose_endpoint_the_manifests_may_hide() {
         json!({"envFrom": [{"secretRef": {"name": "driver"}}]}),
         json!({"name": "registrar", "command": ["sh", "-c"], "args": [script]}),
         json!({"command": ["/entrypoint.sh"]}),
+        json!({"command": ["/run-csi-identity"]}),
         json!({"env": env, "args": ["agent", "--register=true", "-v", "$(FLAG)"]}),
         json!({"args": ["agent", "--register=true", "${FLAG}"]}),
     ] {

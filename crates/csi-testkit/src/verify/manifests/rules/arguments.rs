@@ -13,6 +13,7 @@ use csi_manifests::recognition::{Implementation, Job, Sidecar};
 use csi_manifests::sidecars::go::{self, Argument};
 use csi_manifests::sidecars::{Flag, Translation};
 use csi_manifests::workload::{Container, Workload};
+use std::path::Path;
 
 /// The flags that only very old upstream sidecars had. The table of known sidecar flags lacks them,
 /// because it starts with later versions.
@@ -214,7 +215,7 @@ fn check_endpoint_variable(
 /// Whether a script starts the agent, or an argument has a part that the manifests do not show.
 fn may_get_hidden_flags(container: &Container<'_>) -> bool {
     let binary = container.spec["command"][0].as_str();
-    binary.is_some_and(|path| !path.ends_with("csi-identity"))
+    binary.is_some_and(|path| !Path::new(path).ends_with("csi-identity"))
         || container.arguments().iter().any(|argument| has_hidden_part(argument))
 }
 
