@@ -272,14 +272,19 @@ def test_a_disk_and_a_directory_of_a_running_node_move_as_sparse_copies():
     for day in ("monday", "tuesday", "wednesday", "thursday", "friday"):
         snapshot("original", day)
     written = {name: write(name) for name in ("original", "logs")}
+    id_written_at = int(disk.shell(f"stat --format=%Y {disk.dir}/disk-id"))
 
     stop_pods(*written)
     until("the pods are gone", lambda: not kubectl("get pods --output=name"))
     disk.shell(f"{step(2, 'umount', OLD_POOL=disk.dir)}; {step(2, 'mv', OLD_POOL=PARENT / 'slow')}")
+    # A second move must not put its pool into the first one.
+    disk.shell(f"mkdir {own}/slow; if {step(2, 'mv', OLD_POOL=PARENT / 'slow')}; then exit 1; fi; rmdir {own}/slow")
     restart_driver(SECOND.name)
     # The driver already uses both empty pools. The six images of 64 MiB would not fit at their full size.
     small = Disk("small", "320M").mount(THIRD.name, "fast")
     wait_for_room("fast", THIRD.name)
+    # One `helm install` can write the IDs of both pools in the same second.
+    small.shell(f"touch --date=@{id_written_at} {small.dir}/disk-id")
     copy_disk(disk, small.dir)
     shell_on(THIRD.name, step(4, "rsync", SOURCE=own / "slow.old", NEW_POOL=DATA))
     image = small.dir / f"volumes/{get('original')['spec']['volumeName']}.img"
